@@ -9,12 +9,28 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated
 
-from pydantic import Field
+from pydantic import ConfigDict, Field
 
-from quorate.network.frames import MAX_CHUNK, MOST_NUMBERS, Count, Digest, Id, MessageHeader, Name, Numbers, Specs
+from quorate.core.errors import RunError
+from quorate.core.version import VERSION
+from quorate.network.frames import (
+    MAX_CHUNK,
+    MOST_NUMBERS,
+    Count,
+    Digest,
+    Id,
+    MessageHeader,
+    Name,
+    Numbers,
+    Specs,
+    unframe,
+)
 from quorate.tasks.data.description import Description
 
 PROTOCOL = 2
+"""The version of all messages between machines; raise it whenever one of them changes."""
+RELEASE = "quorate"
+"""The key in a greeting's `configuration` that holds the sender's release."""
 METHOD = "Talk"
 SERVICE = "quorate.Federation"
 NO_REQUEST = "0" * 32
@@ -59,12 +75,27 @@ ENOUGH_REPLIES = "enough others have replied"
 """The reason for dropping a secure aggregation request that other clients have answered; clients don't log it."""
 
 
-class Hello(MessageHeader):
-    """A client's first message: hashes of its recipe's tables, and facts about itself."""
+class OtherProtocol(RunError):
+    """A peer uses another protocol than this server; `problem` is the text of its refusal."""
 
+
+class Greeting(MessageHeader):
+    """The part of `Hello` that no release may change, so that any two releases can name each other in a refusal.
+
+    Args:
+        configuration: the sender's release under `RELEASE`, and other texts that identify the sender.
+    """
+
+    model_config = ConfigDict(extra="ignore")
     kind = "hello"
     protocol: Count
     configuration: Annotated[dict[Name, Name], Field(max_length=64)]
+
+
+class Hello(Greeting):
+    """A client's first message, with facts about itself; see `make_hello` and `read_hello`."""
+
+    model_config = ConfigDict(extra="forbid")
     facts: Numbers
 
 
@@ -185,6 +216,44 @@ class End(MessageHeader):
 
 FROM_CLIENTS = (Hello, Ready, ReplyHeader, Piece, Failed)
 FROM_SERVERS = (Welcome, Refusal, RequestHeader, Chunk, RequestState, End)
+
+
+def find_protocol_problem(protocol: int, release: str | None) -> str | None:
+    """Return why the server refuses a peer of another protocol, with both versions and the remedy; else None.
+
+    The text follows words such as "the server rejects this client: ", and both sides show it.
+
+    Args:
+        release: the peer's release of Quorate; None if it states none.
+    """
+    if protocol == PROTOCOL:
+        return None
+    return (
+        f"it runs quorate {release or '0.9 or earlier'} (protocol {protocol}), but the server runs quorate {VERSION}"
+        f" (protocol {PROTOCOL}): install the server's version on all machines, and repeat the same command"
+    )
+
+
+def make_hello(facts: Mapping[str, float], configuration: Mapping[str, str] | None = None) -> Hello:
+    """Return a peer's first message, which states its protocol and release."""
+    return Hello(protocol=PROTOCOL, configuration={**(configuration or {}), RELEASE: VERSION}, facts=trim_facts(facts))
+
+
+def read_hello(data: bytes) -> Hello:
+    """Parse a peer's first message. The protocol is checked first, since other fields may differ between protocols.
+
+    Raises:
+        OtherProtocol: if the peer uses another protocol; answer with a final `Refusal`.
+        MalformedMessage: if the message is invalid.
+    """
+    greeting, _ = unframe(data, (Greeting,))
+    assert isinstance(greeting, Greeting)
+    problem = find_protocol_problem(greeting.protocol, greeting.configuration.get(RELEASE))
+    if problem is not None:
+        raise OtherProtocol(problem)
+    hello, _ = unframe(data, (Hello,))
+    assert isinstance(hello, Hello)
+    return hello
 
 
 def trim_facts(facts: Mapping[str, float]) -> dict[str, float]:
