@@ -20,6 +20,8 @@ class ReleaseRules:
             second header row for data.
         before_0_8: Whether the run began with version 0.7 or earlier, which reads `2_IU` as a number, and takes a
             workbook's dates for missing values if their column also has numbers.
+        before_0_10: Whether the run began with version 0.9 or earlier, which takes full-width letters and digits for
+            other characters than the usual ones, and reads damaged text instead of refusing it.
     """
 
     old_reading: bool = False
@@ -27,20 +29,26 @@ class ReleaseRules:
     before_0_5: bool = False
     before_0_6: bool = False
     before_0_8: bool = False
+    before_0_10: bool = False
 
     @classmethod
     def from_facts(cls, facts: Mapping[str, Any]) -> ReleaseRules:
         """Return the rules of a stored run, given its `run.json`."""
         if "rules" in facts:
             rules = cls.from_names(facts["rules"])
-            before_0_6 = rules.before_0_6 or began_before(facts, 6)
-            return replace(rules, before_0_6=before_0_6, before_0_8=rules.before_0_8 or began_before(facts, 8))
+            return replace(
+                rules,
+                before_0_6=rules.before_0_6 or began_before(facts, 6),
+                before_0_8=rules.before_0_8 or began_before(facts, 8),
+                before_0_10=rules.before_0_10 or began_before(facts, 10),
+            )
         return cls(
             old_reading=began_before(facts, 4),
             old_splits="splits" not in facts,
             before_0_5=began_before(facts, 5),
             before_0_6=began_before(facts, 6),
             before_0_8=began_before(facts, 8),
+            before_0_10=began_before(facts, 10),
         )
 
     @classmethod
@@ -53,10 +61,11 @@ class ReleaseRules:
         return [name for name, applies in asdict(self).items() if applies]
 
 
-RULES_OF_0_3 = ReleaseRules(old_reading=True, old_splits=True, before_0_5=True, before_0_6=True, before_0_8=True)
-RULES_OF_0_4 = ReleaseRules(before_0_5=True, before_0_6=True, before_0_8=True)
-RULES_OF_0_5 = ReleaseRules(before_0_6=True, before_0_8=True)
-RULES_OF_0_7 = ReleaseRules(before_0_8=True)
+RULES_OF_0_9 = ReleaseRules(before_0_10=True)
+RULES_OF_0_7 = replace(RULES_OF_0_9, before_0_8=True)
+RULES_OF_0_5 = replace(RULES_OF_0_7, before_0_6=True)
+RULES_OF_0_4 = replace(RULES_OF_0_5, before_0_5=True)
+RULES_OF_0_3 = replace(RULES_OF_0_4, old_reading=True, old_splits=True)
 
 
 def began_before(facts: Mapping[str, Any], minor: int) -> bool:

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._program_traits import get_traits
-from quorate.core._release_rules import RULES_OF_0_4, RULES_OF_0_5, RULES_OF_0_7, began_before
+from quorate.core._release_rules import RULES_OF_0_4, RULES_OF_0_5, RULES_OF_0_7, RULES_OF_0_9, began_before
 from quorate.core.digests import digest_of_json
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
@@ -211,6 +211,7 @@ class RecipeProcedure:
         if not self._recipe.task_properties.reads_table or self._has_data_of(job):
             return self
         earlier = {
+            "those of versions 0.8 and 0.9 for reading tables": replace(self._recipe, run_rules=RULES_OF_0_9),
             "those of versions 0.6 and 0.7 for reading tables": replace(self._recipe, run_rules=RULES_OF_0_7),
             "those of version 0.5 for reading tables": replace(self._recipe, run_rules=RULES_OF_0_5),
             "those of earlier versions for splitting tables": replace(

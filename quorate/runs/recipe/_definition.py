@@ -272,7 +272,7 @@ class Recipe:
         held_out = self.tables["program"].get("held_out", 0.0)
         is_natural = divides_by_owner(self.tables, self.folder)
         options = SplitOptions(seed, held_out, is_natural, rules.old_splits, rules.before_0_5, rules.before_0_6)
-        options = options._replace(before_0_8=rules.before_0_8)
+        options = options._replace(before_0_8=rules.before_0_8, before_0_10=rules.before_0_10)
         options = options._replace(only_evaluates=self._evaluates_model)
         with ExitStack() as stack:
             stack.enter_context(use_split_options(options))

@@ -27,7 +27,6 @@ from quorate.tasks.readers.old_reading import use_old_reading
 from quorate.tasks.tabular.prediction import TableReader, encode_new_rows
 
 SHARE_FLAG = "--share-columns"
-_SINCE_0_8 = b"\n"  # ends the JSON of a run that began with 0.8 or later; earlier clients would refuse another key
 
 
 class TableSchema(BaseModel):
@@ -39,8 +38,9 @@ class TableSchema(BaseModel):
         sheet: The sheet of a workbook; "": the largest visible one.
         encoding: The encoding of a text file; "": it is detected.
         old_reading: Whether the model was trained on a table as version 0.3 read it.
-        since_0_6: Whether its training began with version 0.6 or later. Earlier clients, which would read some amounts
-            in another way, refuse this key.
+        before_0_6: Whether its training began with version 0.5 or earlier.
+        before_0_8: Whether its training began with version 0.7 or earlier.
+        before_0_10: Whether its training began with version 0.9 or earlier.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -50,7 +50,9 @@ class TableSchema(BaseModel):
     sheet: str = Field(default="", max_length=1000)
     encoding: str = Field(default="", pattern=r"^[\w .-]{0,40}$")
     old_reading: bool = False
-    since_0_6: bool = False
+    before_0_6: bool = False
+    before_0_8: bool = False
+    before_0_10: bool = False
 
     @field_validator("features")
     @classmethod
@@ -80,12 +82,11 @@ def describe_table(task: Task) -> bytes:
         sheet=source.sheet,
         encoding=source.encoding,
         old_reading=source.old_reading,
-        since_0_6=not source._before_0_6,
+        before_0_6=source._before_0_6,
+        before_0_8=source._before_0_8,
+        before_0_10=source._before_0_10,
     )
-    description = schema.model_dump_json(by_alias=True, exclude_defaults=True).encode()
-    if not source._before_0_8:
-        description += _SINCE_0_8
-    return description
+    return schema.model_dump_json(by_alias=True, exclude_defaults=True).encode()
 
 
 def read_table(path: Path, description: bytes | None) -> NewRows:
@@ -119,7 +120,7 @@ def read_table(path: Path, description: bytes | None) -> NewRows:
         files = pl.zeros(len(next(iter(columns.values())).values), pl.Int64, eager=True)
         return Rows(columns, files, [f"{path.name}: {note}" for note in table.notes])
 
-    options = SplitOptions(before_0_6=not schema.since_0_6, before_0_8=not description.endswith(_SINCE_0_8))
+    options = SplitOptions(before_0_6=schema.before_0_6, before_0_8=schema.before_0_8, before_0_10=schema.before_0_10)
     with use_old_reading(schema.old_reading), use_split_options(options):
         return encode_new_rows(read, schema.features)
 

@@ -20,3 +20,8 @@ def began_before_0_6() -> bool:
 def began_before_0_8() -> bool:
     """Return whether the run whose task is being loaded began with version 0.7 or earlier."""
     return began_before_0_6() or get_split_options().before_0_8
+
+
+def began_before_0_10() -> bool:
+    """Return whether the run whose task is being loaded began with version 0.9 or earlier."""
+    return began_before_0_8() or get_split_options().before_0_10

@@ -21,6 +21,7 @@ class SplitOptions(NamedTuple):
         before_0_6: Whether the run began with version 0.5 or earlier.
         only_evaluates: Whether nothing is trained, so that any task may have `test = 0`.
         before_0_8: Whether the run began with version 0.7 or earlier.
+        before_0_10: Whether the run began with version 0.9 or earlier.
     """
 
     seed: int = 0
@@ -31,6 +32,7 @@ class SplitOptions(NamedTuple):
     before_0_6: bool = False
     only_evaluates: bool = False
     before_0_8: bool = False
+    before_0_10: bool = False
 
 
 _DEFAULT = SplitOptions()

@@ -18,7 +18,7 @@ from quorate.tasks._disclosure.tables.plan_outcomes import require_readable
 from quorate.tasks._disclosure.tables.undefined import blank_undefined, list_checked_atoms
 from quorate.tasks._formula.terms import Formula
 from quorate.tasks.columns import ByName, normalize_name
-from quorate.tasks.columns._earlier_runs import began_before_0_5, began_before_0_6, began_before_0_8
+from quorate.tasks.columns._earlier_runs import began_before_0_5, began_before_0_6, began_before_0_8, began_before_0_10
 from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import HOLDS, as_text, holds_quantities, lookup_indices
 from quorate.tasks.columns.kinds import Column
@@ -137,12 +137,13 @@ class Source:
     is_old: bool = False
     _before_0_6: bool = field(default_factory=began_before_0_6)
     _before_0_8: bool = field(default_factory=began_before_0_8)
+    _before_0_10: bool = field(default_factory=began_before_0_10)
 
     @contextmanager
     def reading(self) -> Iterator[None]:
         """Within the context, read tables by the rules of the Quorate version with which the run began."""
         options = get_split_options()._replace(
-            is_old=self.is_old, before_0_6=self._before_0_6, before_0_8=self._before_0_8
+            is_old=self.is_old, before_0_6=self._before_0_6, before_0_8=self._before_0_8, before_0_10=self._before_0_10
         )
         with use_old_reading(self.old_reading), use_split_options(options):
             yield

@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.tasks._preprocessing import Preprocessing
 from quorate.tasks._signature import ENCODING
 from quorate.tasks.columns import ByName, normalize_name
-from quorate.tasks.columns._earlier_runs import began_before_0_6, began_before_0_8
+from quorate.tasks.columns._earlier_runs import began_before_0_6, began_before_0_8, began_before_0_10
 from quorate.tasks.columns._trained import TrainedColumns, describe_values_outside
 from quorate.tasks.columns.encoding import as_text, lookup_indices
 from quorate.tasks.columns.kinds import Column
@@ -103,12 +103,13 @@ class PartyReader(Preprocessing):
     old_reading: bool = field(default_factory=is_old_reading)
     before_0_6: bool = field(default_factory=began_before_0_6)
     before_0_8: bool = field(default_factory=began_before_0_8)
+    before_0_10: bool = field(default_factory=began_before_0_10)
 
     def __call__(self, path: Path) -> NewRows:
         """Encode new rows as those of the training data."""
         known = self.complete_encodings()
         encodings = [pair for party in self.parties for pair in known.columns[party].items()]
-        options = SplitOptions(before_0_6=self.before_0_6, before_0_8=self.before_0_8)
+        options = SplitOptions(before_0_6=self.before_0_6, before_0_8=self.before_0_8, before_0_10=self.before_0_10)
         with use_old_reading(self.old_reading), use_split_options(options):
             needed = {name: each.kind_of_new_rows for name, each in encodings}
             trained = known.join_readings(next(iter(self.parties)))
