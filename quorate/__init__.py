@@ -41,20 +41,17 @@ if TYPE_CHECKING:
     from quorate.loops.group.training_loop import DistributedLoop as DistributedLoop
     from quorate.loops.group.training_loop import Driven as Driven
     from quorate.runs.result import Run as Run
-    from quorate.runs.run import start as _start_run
+    from quorate.runs.run import run as run
     from quorate.runs.trackers import Tracker as Tracker
-
-    run = _start_run
     from quorate.tasks import Data as Data
     from quorate.tasks import Task as Task
     from quorate.tasks.own_training import own_training as own_training
 
-from quorate.core import moved
+from quorate.core.after_import import call_after_import
 from quorate.core.version import VERSION
 
-moved.install()
 # A script may load a checkpoint, and with it a loop's clock, before it first calls Quorate.
-moved._call_after_import(
+call_after_import(
     "torch.distributed.checkpoint",
     lambda _: import_module("quorate.loops.script._distributed_checkpoints").adapt_loading(),
 )
@@ -90,7 +87,7 @@ _PUBLIC = {
     "pool_metrics": "loops._parties.metrics",
     "prepare_columns": "loops._prepare_columns",
     "resume": "api",
-    "run": "runs",  # a module that can be called, since scripts for 0.1 use `quorate.run` as a module
+    "run": "runs.run",
     "set_denominator": "loops._losses.watch",
     "simulate": "api",
     "split_batches": "loops.group.split_batches",
@@ -105,8 +102,7 @@ _PUBLIC = {
 def _import_public(name: str) -> Any:
     """Import and return a public attribute of `quorate` on first use; serves as the module's `__getattr__`."""
     if name in _PUBLIC:
-        module = f"quorate.{_PUBLIC[name]}"
-        return import_module(f"{module}.run") if name == "run" else getattr(import_module(module), name)
+        return getattr(import_module(f"quorate.{_PUBLIC[name]}"), name)
     raise AttributeError(f"module `quorate` has no attribute `{name}`")
 
 

@@ -24,8 +24,7 @@ from quorate.runs.recipe.given import OF_A_MODEL, Described, build_recipe_source
 from quorate.runs.recipe.keywords import expand_keys
 from quorate.runs.result import Run
 from quorate.runs.run import resume as resume_run
-from quorate.runs.run import separate_tables_and_paths
-from quorate.runs.run import start as run
+from quorate.runs.run import run, separate_tables_and_paths
 from quorate.runs.trackers.selection import Track, use_trackers
 
 if TYPE_CHECKING:

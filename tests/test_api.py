@@ -127,3 +127,4 @@ def test_a_function_is_called_at_each_evaluation(tmp_path):
 def test_the_package_lists_only_its_public_names_and_run_shows_its_arguments():
     assert [name for name in dir(quorate) if not name.startswith("_")] == quorate.__all__
     assert {"data", "out", "workers"} <= inspect.signature(quorate.run).parameters.keys()
+    assert inspect.isfunction(quorate.run)

@@ -379,7 +379,6 @@ for _panel, _functions in _LASTING.items():
         app.command(rich_help_panel=_panel)(_function)
 app.command(rich_help_panel=_AUDIT)(key)
 app.command("auditor", rich_help_panel=_AUDIT)(audit)
-app.command(hidden=True)(audit)  # the name in release 0.4
 app.command(rich_help_panel=_PREDICT)(relay)
 app.command(rich_help_panel=_PREDICT)(predict)
 

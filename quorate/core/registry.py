@@ -353,9 +353,8 @@ def _import_user_module(kind: str, name: str, where: str) -> ModuleType:
         with track_inputs():
             return importlib.import_module(where)
     except ImportError as error:
-        raise RecipeError(
-            f"{kind} `{name}`: {error}", "name a module that can be imported from here, or a file: `file.py:part`"
-        ) from error
+        hint = _suggest_upgrade(error) or "name a module that can be imported from here, or a file: `file.py:part`"
+        raise RecipeError(f"{kind} `{name}`: {error}", hint) from error
     except SystemExit as error:
         raise _exit_error(f"{kind} `{name}`: `{where}`", error) from error
     except Exception as error:
@@ -367,7 +366,14 @@ def failure(what: str, error: BaseException) -> QuorateError:
     problem = f"{what}: {short(error)}"
     if isinstance(error, OSError):
         return DataError(problem)
-    return RecipeError(problem)
+    return RecipeError(problem, _suggest_upgrade(error))
+
+
+def _suggest_upgrade(error: BaseException) -> str | None:
+    """Return the hint for code that imports a module or name that Quorate lacks; None for any other error."""
+    if not isinstance(error, ImportError) or str(error.name).partition(".")[0] != "quorate":
+        return None
+    return 'if the code is for an earlier release, update its imports: see "From 0.9 to 0.10" in docs/upgrading.md'
 
 
 def _exit_error(what: str, error: SystemExit) -> RecipeError:

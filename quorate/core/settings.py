@@ -1,17 +1,13 @@
-"""Settings of a run in a recipe: simulator, processes, records, federation, comparison and adversary.
-
-A setting that was renamed is still read by its old key, in recipes and in calls.
-"""
+"""Settings of a run in a recipe: simulator, processes, records, federation, comparison and adversary."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import pairwise
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
-    AliasChoices,
     BaseModel,
     BeforeValidator,
     ConfigDict,
@@ -28,16 +24,11 @@ from quorate.core.metrics import require_direction, to_mode
 from quorate.core.quantities import bytes_per_second
 
 OLD_TABLES = {"adversary": "hostile"}
-"""Current name of a recipe table -> its old name, which is still accepted."""
+"""Current name of a recipe table -> its name in version 0.1, which stored recipes and hashes have."""
 
 
 class _Settings(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
-
-    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Copy the settings, also accepting the old names of renamed keys in `update`."""
-        new = {old: name for name, old in old_keys(type(self)).items()}
-        return super().model_copy(update={new.get(key, key): each for key, each in (update or {}).items()}, deep=deep)
 
 
 class SimulatorSettings(_Settings):
@@ -55,11 +46,9 @@ class SimulatorSettings(_Settings):
     """
 
     batching: Literal["auto", "exact", "vectorised"] = "auto"
-    check_aliasing: bool = Field(default=False, validation_alias=AliasChoices("check_aliasing", "paranoid"))
+    check_aliasing: bool = False
     threads: int = Field(default=1, ge=1)
-    on_disconnect: Literal["lost", "finishes"] = Field(
-        default="lost", validation_alias=AliasChoices("on_disconnect", "interrupted")
-    )
+    on_disconnect: Literal["lost", "finishes"] = "lost"
     processes: Literal["auto"] | Annotated[int, Field(ge=1, le=64)] = 1
 
 
@@ -292,9 +281,9 @@ class AdversarySettings(_Settings):
 
     f: int | None = Field(default=None, ge=0)
     ranks: tuple[Annotated[int, Field(ge=0)], ...] | None = Field(default=None, min_length=1)
-    resample_each_step: bool = Field(default=False, validation_alias=AliasChoices("resample_each_step", "redrawn"))
+    resample_each_step: bool = False
     start: int = Field(default=0, ge=0)
-    knowledge: Literal["own", "all"] = Field(default="all", validation_alias=AliasChoices("knowledge", "knows"))
+    knowledge: Literal["own", "all"] = "all"
 
 
 class ComparisonSettings(_Settings):
@@ -313,7 +302,7 @@ class ComparisonSettings(_Settings):
             baseline.
     """
 
-    local_only: bool = Field(default=True, validation_alias=AliasChoices("local_only", "alone"))
+    local_only: bool = True
     pooled: bool = True
     clients: int = Field(default=20, ge=0)
     times: int | None = Field(default=None, ge=1)
@@ -427,12 +416,10 @@ class FederationSettings(_Settings):
     chunk: int = Field(default=1 << 20, ge=1 << 10, le=1 << 26)
     keepalive: float = Field(default=5.0, ge=0.1)
     absence: float = Field(default=10.0, ge=0)
-    reconnect_grace: float = Field(default=60.0, ge=0, validation_alias=AliasChoices("reconnect_grace", "homecoming"))
+    reconnect_grace: float = Field(default=60.0, ge=0)
     answer: float = Field(default=3600.0, gt=0)
     stall: float = Field(default=30.0, gt=0)
-    max_protocol_violations: int = Field(
-        default=3, ge=1, validation_alias=AliasChoices("max_protocol_violations", "offences")
-    )
+    max_protocol_violations: int = Field(default=3, ge=1)
     reconnect: float = Field(default=0.1, gt=0)
     reconnect_most: float = Field(default=30.0, gt=0)
     peers: bool = False
@@ -531,24 +518,29 @@ class PrivacySettings(_Settings):
         return bool(self.secure_aggregation) or self.noise_multiplier > 0 or self.example_noise_multiplier > 0
 
 
+_OLD_KEYS: dict[type[BaseModel], dict[str, str]] = {
+    SimulatorSettings: {"check_aliasing": "paranoid", "on_disconnect": "interrupted"},
+    AdversarySettings: {"resample_each_step": "redrawn", "knowledge": "knows"},
+    ComparisonSettings: {"local_only": "alone"},
+    FederationSettings: {"reconnect_grace": "homecoming", "max_protocol_violations": "offences"},
+}
+
+
 def old_keys(model: type[BaseModel]) -> dict[str, str]:
-    """Return a mapping from the current key of each renamed setting to its old key."""
-    aliases = {name: field.validation_alias for name, field in model.model_fields.items()}
-    return {name: str(alias.choices[1]) for name, alias in aliases.items() if isinstance(alias, AliasChoices)}
+    """Return the key that each renamed setting had in version 0.1, by its current key."""
+    return _OLD_KEYS.get(model, {})
 
 
-def table_name(whole: Mapping[str, Any], key: str) -> str:
-    """Return the name that a recipe uses for a table: the current name or the old one.
+def suggest_key(given: str, known: Iterable[str], old_names: Mapping[str, str]) -> str:
+    """Return the hint for an unknown key: its current name if it was renamed, or else a similar key.
 
-    Raises:
-        RecipeError: if the recipe has both.
+    Args:
+        old_names: The old name of each renamed key, by its current name.
     """
-    old = OLD_TABLES.get(key, key)
-    if old == key or old not in whole:
-        return key
-    if key in whole:
-        raise RecipeError(f"[{old}] is the old name of [{key}], and the recipe has both", f"write all in [{key}]")
-    return old
+    for new, old in old_names.items():
+        if given == old:
+            return f"it has been renamed: write `{new}`"
+    return suggestion(given, known)
 
 
 def validate_settings(key: str, model: type[BaseModel], table: Any) -> Any:
@@ -562,16 +554,14 @@ def validate_settings(key: str, model: type[BaseModel], table: Any) -> Any:
     """
     if not isinstance(table, Mapping):
         raise RecipeError(f"`{key}` must be a table, got {table!r}", f"[{key}]")
-    for new, old in old_keys(model).items():
-        if new in table and old in table:
-            raise RecipeError(f"`{old}` is the old name of `{new}`, and [{key}] has both", f"leave out `{old}`")
     try:
         return model.model_validate_json(json.dumps(table, default=str), strict=True)
     except ValidationError as error:
         first = error.errors()[0]
         where = ".".join(str(part) for part in first["loc"] if not str(part).startswith(("function", "constrained")))
         if first["type"] == "extra_forbidden":
-            raise RecipeError(f"unknown key `{where}` in [{key}]", suggestion(where, model.model_fields)) from error
+            known = suggest_key(where, model.model_fields, old_keys(model))
+            raise RecipeError(f"unknown key `{where}` in [{key}]", known) from error
         wanted, got = first["msg"].removeprefix("Value error, "), repr(first["input"])
         if first["type"] != "value_error" or got not in wanted:
             wanted += f", got {got}"

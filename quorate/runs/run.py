@@ -1,12 +1,7 @@
-"""The life cycle of a run on every engine: it is prepared, gets its folder, is executed, and can be resumed.
-
-`quorate.run` is this module, and can be called: `quorate.run("first_run")` is `start("first_run")`.
-"""
+"""The life cycle of a run on every engine: it is prepared, gets its folder, is executed, and can be resumed."""
 
 from __future__ import annotations
 
-import inspect
-import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -15,7 +10,6 @@ from functools import cache, partial
 from inspect import isfunction
 from os import PathLike
 from pathlib import Path
-from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from quorate.core.devices import check_options
@@ -345,7 +339,7 @@ def apply_overrides(recipe: Recipe, seed: int | None, workers: int | None, clust
     return chosen
 
 
-def start(
+def run(
     what: Described,
     train_data: AnyData | None = None,
     test_data: AnyData | None = None,
@@ -436,9 +430,9 @@ def start(
     named = None if device is None else str(device)
     for hint in suggest_gpu(recipe, named, 'device="{}"'):
         show_once(hint)
-    run = partial(begin, log=log, watch=watch, device=named, threads=threads)
+    begin_run = partial(begin, log=log, watch=watch, device=named, threads=threads)
     with use_trackers(track):
-        return Run(Path(run(recipe, engine, recipe.workers, _optional_path(out), files)["run"]))
+        return Run(Path(begin_run(recipe, engine, recipe.workers, _optional_path(out), files)["run"]))
 
 
 def separate_tables_and_paths(options: Mapping[str, Any]) -> tuple[dict[str, Any], Path | None, Path | None]:
@@ -482,17 +476,3 @@ def _watch(callback: Callable[[int, dict[str, float]], object] | None, simulated
 
 def _optional_path(given: PathLike[str] | str | None) -> Path | None:
     return None if given is None else Path(given)
-
-
-class _Callable(ModuleType):
-    """A module that can be called: `quorate.run` was this module before it became a function."""
-
-    __signature__ = inspect.signature(start)
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Run:
-        """Start a run by forwarding all arguments to `start`, so that the module works as a function."""
-        return start(*args, **kwargs)
-
-
-sys.modules[__name__].__class__ = _Callable
-sys.modules[__name__].__doc__ = start.__doc__  # which `help(quorate.run)` shows

@@ -69,7 +69,7 @@ from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
 from quorate.runs import workloads
 from quorate.runs._model.code_files import describe_code
-from quorate.runs.recipe.recipe import Recipe, parse, resolve
+from quorate.runs.recipe.recipe import Recipe, parse, resolve, translate_old_keys
 from quorate.runs.trackers.selection import track_run
 from quorate.tasks.data import Data, digest_stride, hash_tensors
 
@@ -397,6 +397,7 @@ def read_run_recipe(folder: Path) -> Recipe:
         text = (folder / "recipe.toml").read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise RunError(f"`{folder / 'recipe.toml'}` can't be read: {error}") from error
+    text = translate_old_keys(text, facts["recipe"])
     recipe = with_original_loading(parse(text, facts["recipe"], Path(facts["recipe_folder"])), folder, facts)
     # The clients of a federation read recipes of their own, whose `barrier` must be the server's.
     if not has_old_rules(facts) or facts["engine"] == "federation" or recipe.plan(recipe.workers).barrier == 1:

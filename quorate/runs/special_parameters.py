@@ -75,20 +75,15 @@ def _check_max_norm(recipe: Recipe, training: Training) -> None:
         )
 
 
-def note_unused_parameters(training: PreparedTask, program: Plan | str, exchange: Exchange) -> Exchange:
+def note_unused_parameters(training: PreparedTask, plan: Plan, exchange: Exchange) -> Exchange:
     """Record in the layout which parameters often get no gradient, if the exchange would lose that information.
 
     This sets the layout's `often_unused` where messages don't keep the marks of `quorate.core.missing_gradients`. It
     lists the parameters that get no gradient on a small batch, which is the same on all workers.
 
-    Args:
-        program: The program's plan. A name, from code for 0.4, counts as a program that declares nothing. Such a
-            program may send gradients; if it does not, the marks cost one more small message per exchange.
-
     Returns:
         The exchange with that layout.
     """
-    plan = program if isinstance(program, Plan) else Plan(training.size)
     if not isinstance(training, Training) or plan.sends_gradients is False:
         return exchange
     is_mean = isinstance(exchange.codec, Identity) and not exchange.needs_individual_updates

@@ -50,7 +50,3 @@ def test_host_and_hosts_are_in_different_groups():
 
 def test_help_names_the_commands_with_a_similar_name():
     assert "`quorate federation serve` trains" in show_help("serve")
-
-
-def test_the_auditor_keeps_its_released_name():
-    assert "--clients" in show_help("federation audit")

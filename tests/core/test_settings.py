@@ -11,7 +11,6 @@ from quorate.core.settings import (
     ProcessSettings,
     RecordSettings,
     SimulatorSettings,
-    table_name,
     validate_settings,
 )
 
@@ -44,35 +43,16 @@ def test_invalid_values_fail_validation(model, values):
 
 
 @pytest.mark.parametrize(("model", "old", "new", "value"), RENAMED)
-def test_a_renamed_setting_is_read_by_its_old_key(model, old, new, value):
-    read = validate_settings("table", model, {old: value})
-    assert read == validate_settings("table", model, {new: value}) == model(**{old: value}) == model(**{new: value})
-    assert read != model()
-    assert read == model().model_copy(update={old: value})
-    assert new in read.model_dump()
-    with pytest.warns(DeprecationWarning, match=new):
-        assert getattr(read, old) == getattr(read, new) == value
-
-
-@pytest.mark.parametrize(("model", "old", "new", "value"), RENAMED)
-def test_errors_name_the_key_that_the_recipe_has(model, old, new, value):
-    for key in (old, new):
-        with pytest.raises(RecipeError, match=rf"\[table\] `{key}`"):
-            validate_settings("table", model, {key: [value]})
-    with pytest.raises(RecipeError, match=f"`{old}` is the old name of `{new}`"):
-        validate_settings("table", model, {old: value, new: value})
+def test_an_old_key_is_refused_with_its_new_name(model, old, new, value):
+    assert getattr(validate_settings("table", model, {new: value}), new) == value
+    with pytest.raises(RecipeError, match=rf"unknown key `{old}` in \[table\]") as refusal:
+        validate_settings("table", model, {old: value})
+    assert refusal.value.hint == f"it has been renamed: write `{new}`"
 
 
 def test_unknown_keys_are_refused_with_a_suggestion_of_todays():
     with pytest.raises(RecipeError, match="did you mean `reconnect_grace`"):
         validate_settings("federation", FederationSettings, {"reconect_grace": 1.0})
-
-
-def test_a_table_has_its_old_name_or_the_new_one():
-    assert table_name({"hostile": {}}, "adversary") == "hostile"
-    assert table_name({"adversary": {}}, "adversary") == table_name({}, "adversary") == "adversary"
-    with pytest.raises(RecipeError, match="the recipe has both"):
-        table_name({"adversary": {}, "hostile": {}}, "adversary")
 
 
 def test_hashes_of_stored_recipes_do_not_change_by_a_new_setting():

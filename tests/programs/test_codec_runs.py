@@ -64,7 +64,7 @@ def same(resumed, whole, what=("parameters_sha256", "loss", "bytes", "clock_seco
 @pytest.mark.slow
 @pytest.mark.parametrize(("ready", "kind", "step", "size"), STOPS)
 def test_a_resumed_simulation_is_like_an_uninterrupted_one(ready, kind, step, size, tmp_path):
-    recipe = recipe_of(tmp_path, ready, kind, simulator={"paranoid": step == 6})
+    recipe = recipe_of(tmp_path, ready, kind, simulator={"check_aliasing": step == 6})
     whole = runs.simulate(recipe, size, tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
         runs.simulate(recipe, size, tmp_path / "stopped", progress=stop_at(step))

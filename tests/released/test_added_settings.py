@@ -8,7 +8,7 @@ from quorate.core import registry
 
 
 def test_settings_that_the_last_release_lacks_are_marked_as_added():
-    lines = max(Path(__file__).parent.glob("v*/recipe_keys.txt")).read_text().splitlines()
+    lines = Path(__file__).with_name("hashed_settings.txt").read_text().splitlines()[1:]
     released = {name: set(words.split()) for name, _, words in (line.partition(":") for line in lines)}
     unmarked = {}
     for kind in registry.KINDS:

@@ -1,4 +1,4 @@
-"""Files of version 0.1 are opened, resumed and verified today, and code written for it still runs.
+"""Files of version 0.1 are opened, resumed and verified today.
 
 `v0_1/make_samples.py` has made them with the code of that version. The keys in them were made for these tests only. All
 of its runs but `digits` compute without rounding, so that their results are bit-identical on every machine.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import tomllib
+import shutil
 from pathlib import Path
 
 import pytest
@@ -16,16 +16,17 @@ import torch
 from safetensors.torch import load_file
 
 from quorate.analyses import attack_matrix
+from quorate.core.errors import RecipeError
 from quorate.runs import run, run_folder
-from quorate.runs.federation.handshake import configuration_hashes
-from quorate.runs.recipe.recipe import load, parse
+from quorate.runs.federation.agreement import configuration_hashes
+from quorate.runs.recipe.recipe import load
 from tests.commands import call, result
 
 SAMPLES = Path(__file__).parent / "v0_1"
 EXPECTED = json.loads((SAMPLES / "expected.json").read_text())
 HASHES = EXPECTED["parameters_sha256"]
 
-pytestmark = [pytest.mark.usefixtures("samples"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.usefixtures("samples")
 
 
 @pytest.mark.integration
@@ -56,22 +57,23 @@ def test_an_interrupted_run_on_processes_is_resumed():
 
 
 @pytest.mark.integration
-def test_a_recipe_with_old_keys_and_parts_written_for_old_names_gives_the_same_bits():
+def test_a_recipe_and_parts_with_todays_names_give_the_same_bits():
     assert run.simulate(load(Path("own.toml")), 4, Path("again"))["parameters_sha256"] == HASHES["own"]
 
 
-def test_old_and_new_keys_are_the_same_recipe():
-    text = Path("own.toml").read_text()
-    for old, new in {
-        "[hostile]": "[adversary]",
-        "redrawn": "resample_each_step",
-        "knows": "knowledge",
-        "paranoid": "check_aliasing",
-        "interrupted": "on_disconnect",
-    }.items():
-        assert old in text
-        text = text.replace(old, new)
-    assert parse(text, "own", Path()) == parse(Path("own.toml").read_text(), "own", Path())
+@pytest.mark.parametrize(
+    ("name", "old", "new"), [("own", "hostile", "adversary"), ("federated", "homecoming", "reconnect_grace")]
+)
+def test_old_keys_are_translated_in_a_run_folder_and_refused_elsewhere(name, old, new):
+    written = load(Path(f"{name}.toml"))
+    for stored in (run_folder.read_run_recipe(Path(name)), load(Path(name, "recipe.toml"))):
+        assert (stored._adversary, stored.simulator) == (written._adversary, written.simulator)
+        assert (stored.comparison, stored.federation) == (written.comparison, written.federation)
+    copy = shutil.copy(Path(name, "recipe.toml"), "recipe.toml")
+    with pytest.raises(
+        RecipeError, match=f"(?s)unknown key `({old}|paranoid)`.*renamed: write `({new}|check_aliasing)`"
+    ):
+        load(Path(copy))
 
 
 @pytest.mark.integration
@@ -87,7 +89,7 @@ def test_the_cells_of_a_table_of_attacks_have_the_same_keys():
 
 
 @pytest.mark.processes
-def test_a_federation_of_four_clients_is_resumed_by_a_script_for_old_names(script):
+def test_a_federation_of_four_clients_is_resumed_by_a_script(script):
     assert run_folder.read(Path("federation/run"))["status"] == "stopped"
     assert asyncio.run(script.federation(Path("federation"))) == HASHES["federated"]
 
@@ -114,10 +116,7 @@ def test_a_proof_is_verified(monkeypatch, capsys):
     assert call(monkeypatch, "proof", "verify", "proven/proof", "proof.toml", *words) == 1
 
 
-def test_a_flower_project_holds_a_recipe_and_an_app_of_today():
-    recipe = load(Path("flower/federation_app/recipe.toml"))
+def test_the_recipe_of_a_flower_project_is_read():
+    shutil.copy("own_parts.py", "flower/federation_app")  # with today's imports
+    recipe = load(Path("flower/federation_app/recipe.toml"), is_stored=True)
     assert configuration_hashes(recipe) == EXPECTED["configuration"]["federated"]
-    app = Path("flower/federation_app/__init__.py").read_text()
-    components = tomllib.loads(Path("flower/pyproject.toml").read_text())["tool"]["flwr"]["app"]["components"]
-    assert {each.rpartition(":")[2] for each in components.values()} == {"server", "client"}
-    assert "from quorate.flower import" in app

@@ -1,4 +1,4 @@
-"""Files of version 0.2 are opened, resumed and verified today, and code written for it still runs.
+"""Files of version 0.2 are opened, resumed and verified today.
 
 `v0_2/make_samples.py` has made them with the code of that version. The keys in them were made for these tests only. All
 of its runs but `volunteers` compute without rounding, so that their results are bit-identical on every machine.
@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
+import quorate
+from quorate.core.errors import RecipeError
 from quorate.runs import run, run_folder
-from quorate.runs.federation.handshake import configuration_hashes
+from quorate.runs.federation.agreement import configuration_hashes
 from quorate.runs.recipe.recipe import load
 from quorate.serving.placement import plan
 from tests.commands import call, output_of, result, started
@@ -24,7 +27,7 @@ SAMPLES = Path(__file__).parent / "v0_2"
 EXPECTED = json.loads((SAMPLES / "expected.json").read_text())
 HASHES = EXPECTED["parameters_sha256"]
 
-pytestmark = [pytest.mark.usefixtures("samples"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.usefixtures("samples")
 
 
 @pytest.mark.integration
@@ -42,6 +45,25 @@ def test_a_finished_run_is_reported_compared_exported_and_used(monkeypatch, caps
     capsys.readouterr()
     assert call(monkeypatch, "predict", "finished", "--json") == 0
     assert result(capsys.readouterr().out)["measures"]["accuracy"] == accuracy
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("line", ["import quorate.codecs", "from quorate.programs import planned"])
+def test_a_run_opens_although_its_script_imports_a_deleted_name(line, monkeypatch):
+    with Path("own_parts.py").open("a") as file:
+        print(line, file=file)
+    opened, held = quorate.load("finished"), load_file("finished/parameters.safetensors")
+    assert opened.accuracy == EXPECTED["metrics"]["finished"]["accuracy"]
+    assert [each["step"] for each in opened.metrics] == list(range(1, 13))
+    torch.testing.assert_close(opened.parameters, held, rtol=0, atol=0)
+    assert call(monkeypatch, "report", "finished") == 0
+    assert "synchronous_sgd with 2 workers" in Path("finished/report.html").read_text()
+    assert call(monkeypatch, "compare", "finished", "proven") == 0
+
+    before = Path("simulator/run.json").read_text()
+    with pytest.raises(RecipeError, match=r'(?s)own_parts\.py.*see "From 0\.9 to 0\.10" in docs/upgrading\.md'):
+        run.resume(Path("simulator"))
+    assert Path("simulator/run.json").read_text() == before
 
 
 @pytest.mark.integration
@@ -116,6 +138,7 @@ def test_a_proof_is_verified(monkeypatch, capsys):
 
 
 def test_a_flower_project_holds_a_recipe_and_an_app_of_today():
+    shutil.copy("own_parts.py", "flower/federation_app")  # with today's imports
     recipe = load(Path("flower/federation_app/recipe.toml"))
     assert configuration_hashes(recipe) == EXPECTED["agreed"]["federated"][0]
     assert "from quorate.runs.flower.strategy import" in Path("flower/federation_app/__init__.py").read_text()

@@ -18,6 +18,7 @@ from quorate.core.version import VERSION
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import load
 from quorate.sites.queue.entries import Queue
+from quorate.sites.queue.recipes import load_queued_recipe
 from quorate.sites.site.site import Site
 from tests.commands import call, result
 
@@ -25,7 +26,7 @@ SAMPLES = Path(__file__).parent / "v0_3"
 EXPECTED = json.loads((SAMPLES / "expected.json").read_text())
 HASHES = EXPECTED["parameters_sha256"]
 
-pytestmark = [pytest.mark.usefixtures("samples"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.usefixtures("samples")
 
 
 @pytest.fixture(autouse=True)
@@ -88,6 +89,12 @@ def test_a_queue_and_a_site_show_all_that_happened(monkeypatch, capsys):
         stored = json.loads(Path(f"north-home/trainings/{training.id}.json").read_text())
         assert training.model_dump(mode="json").items() >= stored.items()
     assert site.spent_epsilon().total == EXPECTED["spent"]
+
+
+def test_a_recipe_that_waits_in_a_queue_keeps_its_old_keys():
+    path = Path("queue/waiting.toml")
+    path.write_text(path.read_text() + "\n[simulator]\nparanoid = true\n")
+    assert load_queued_recipe(path, "waiting", 2).simulator.check_aliasing
 
 
 @pytest.mark.integration

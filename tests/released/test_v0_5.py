@@ -26,11 +26,7 @@ EXPECTED = json.loads((SAMPLES / "expected.json").read_text())
 EXACT = ("streaming_sgd", "local_sgd")
 ROUNDED = ("streaming_int2", "diloco", "auto")
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.usefixtures("samples"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("samples")]
 
 
 @pytest.fixture(autouse=True)

@@ -28,11 +28,7 @@ from tests.commands import call
 SAMPLES = Path(__file__).parent / "v0_7"
 EXPECTED = json.loads((SAMPLES / "expected.json").read_text())
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.usefixtures("samples"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("samples")]
 
 
 @pytest.fixture(autouse=True)

@@ -28,11 +28,7 @@ SAMPLES = Path(__file__).parent / "v0_8"
 EXPECTED = json.loads((SAMPLES / "expected.json").read_text())
 VALIDATIONS = list(read_lines(SAMPLES / "masked" / "validations.jsonl"))
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.usefixtures("samples"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("samples")]
 
 
 @pytest.fixture(autouse=True)

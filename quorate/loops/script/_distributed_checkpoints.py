@@ -24,7 +24,7 @@ from typing import Any
 
 import torch
 
-from quorate.core.moved import _call_after_import
+from quorate.core.after_import import call_after_import
 from quorate.loops.script._hooks import replace_attributes
 
 PROGRAM_KEY = "quorate"
@@ -50,14 +50,14 @@ _GROUPS = "param_groups"
 @cache
 def adapt_loading() -> None:
     """Change the loaders for the rest of this process."""
-    _call_after_import(_PLANNERS, lambda module: _wrap(module.DefaultLoadPlanner, "set_up_planner", _set_up_loading))
-    _call_after_import(_STATE_DICTS, _adapt_state_dicts)
+    call_after_import(_PLANNERS, lambda module: _wrap(module.DefaultLoadPlanner, "set_up_planner", _set_up_loading))
+    call_after_import(_STATE_DICTS, _adapt_state_dicts)
 
 
 @cache
 def adapt_saving() -> None:
     """Change the planner for the rest of this process, since scripts also save after their loop."""
-    _call_after_import(_PLANNERS, lambda module: _wrap(module.DefaultSavePlanner, "set_up_planner", _set_up_saving))
+    call_after_import(_PLANNERS, lambda module: _wrap(module.DefaultSavePlanner, "set_up_planner", _set_up_saving))
 
 
 def _adapt_state_dicts(module: ModuleType) -> None:

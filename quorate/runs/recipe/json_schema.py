@@ -20,7 +20,6 @@ from pydantic.json_schema import GenerateJsonSchema
 from quorate.core import quantities, registry
 from quorate.core.errors import RecipeError
 from quorate.core.mesh import Mesh
-from quorate.core.settings import OLD_TABLES, old_keys
 from quorate.core.sites import Sites
 from quorate.core.version import VERSION
 from quorate.exchange.aggregators import runtime_arguments
@@ -92,13 +91,11 @@ class _TomlSchema(GenerateJsonSchema):
         return {"anyOf": [found, _QUANTITY]} if is_quantity else found
 
     def model_schema(self, schema: Any) -> Schema:
-        """Generate a model's schema, adding descriptions from its docstring and the old names of its keys."""
+        """Generate a model's schema, adding descriptions from its docstring."""
         found, model = super().model_schema(schema), schema["cls"]
         properties, texts = found.get("properties", {}), _read_arguments(model)
         for name in properties.keys() & texts.keys():
             properties[name] = _with_description(properties[name], texts[name])
-        for name, old in old_keys(model).items():
-            properties[old] = _with_description(properties[name], f"The old name of `{name}`.")
         if isinstance(values := found.get("additionalProperties"), dict):  # a dotted name of a layer is a nested table
             found["additionalProperties"] = {"anyOf": [values, {"type": "object"}]}
         return found | {"description": _docstring_summary(model)}
@@ -131,8 +128,6 @@ def recipe_schema(log: Callable[[str], None] = lambda text: None) -> Schema:
         properties[key] = _annotation_schema(model, definitions)
     plan = _annotation_schema(AnalysisPlan, definitions)
     properties["plan"] = plan | {"type": ["object", "string"]}  # or the name of its file
-    for key, old in OLD_TABLES.items():
-        properties[old] = _with_description(properties[key], f"The old name of [{key}].")
     protocols = _component_kind_schema("secure_aggregation", definitions, log)
     secure = properties["privacy"]["properties"]["secure_aggregation"]
     secure["anyOf"] = [{"type": "boolean"}, protocols["properties"]["name"], protocols]

@@ -21,12 +21,10 @@ from quorate.core.settings import (
     OLD_TABLES,
     EarlyStoppingSettings,
     StudySettings,
-    table_name,
+    old_keys,
+    suggest_key,
     validate_settings,
 )
-from quorate.core.settings import ProcessSettings as ProcessSettings
-from quorate.core.settings import RecordSettings as RecordSettings
-from quorate.core.settings import SimulatorSettings as SimulatorSettings
 from quorate.core.user_modules import forget_changed
 from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe._definition import _FIELDS, _declares_evaluation, _declares_regression
@@ -49,21 +47,22 @@ from quorate.runs.recipe.schema import (
 _EVALUATIONS = 50  # of a federation's model, by default
 
 
-def load(path: Path) -> Recipe:
+def load(path: Path, *, is_stored: bool = False) -> Recipe:
     """Read a recipe from a TOML file.
 
     Args:
         path: the path of the file, or the name of a built-in recipe, e.g. `first_run`.
+        is_stored: whether Quorate has written the file, so that old keys are translated; a run's recipe always is.
 
     Raises:
         RecipeError: if there is no such file, it is not valid TOML, or a value is wrong.
     """
-    path, text = read_text(path)
+    path, text = read_text(path, is_stored=is_stored)
     forget_changed()
     return parse(text, path.stem, path.resolve().parent)
 
 
-def read_text(path: Path) -> tuple[Path, str]:
+def read_text(path: Path, *, is_stored: bool = False) -> tuple[Path, str]:
     """Return the resolved path and the text of a recipe file; see `load`."""
     path = bundled.file_or_ready("recipe", path)
     if path.suffix == ".py":
@@ -72,7 +71,7 @@ def read_text(path: Path) -> tuple[Path, str]:
             f'write a TOML file with name = "script" and file = "{path.name}" in [task], and give that',
         )
     try:
-        return path, files.read_text(path)
+        text = files.read_text(path)
     except FileNotFoundError as error:
         similar = nearest_file(path, {file.name for file in path.parent.glob("*.toml")})
         raise RecipeError(f"there is no recipe `{path}`", similar or "`quorate list` shows the ready ones") from error
@@ -81,6 +80,31 @@ def read_text(path: Path) -> tuple[Path, str]:
         if (path / "run.json").is_file():
             hint = f"it is the folder of a run: quorate resume {files.quote_path(path)}"
         raise RecipeError(f"recipe `{path}` can't be read: {error}", hint) from error
+    if is_stored or (path.name == "recipe.toml" and path.with_name("run.json").is_file()):
+        text = translate_old_keys(text, path.stem)
+    return path, text
+
+
+def translate_old_keys(text: str, name: str) -> str:
+    """Return a stored recipe's text with the current names of the keys and tables that version 0.1 wrote.
+
+    Raises:
+        RecipeError: if it is not valid TOML.
+    """
+    stored = parse_tables(text, name)
+    whole = _rename_keys(stored, OLD_TABLES)
+    for key, model in SETTINGS.items():
+        if isinstance(whole.get(key), dict):
+            whole[key] = _rename_keys(whole[key], old_keys(model))
+    if whole == stored:
+        return text
+    return files._format_recipe(whole)
+
+
+def _rename_keys(table: Mapping[str, Any], old_names: Mapping[str, str]) -> dict[str, Any]:
+    """Return a table with current keys. An old key beside its current one stays, so that it is refused."""
+    new_names = {old: new for new, old in old_names.items() if new not in table}
+    return {new_names.get(key, key): value for key, value in table.items()}
 
 
 def parse(text: str, name: str, folder: Path) -> Recipe:
@@ -105,8 +129,8 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     """Validate a recipe's tables, fill in defaults, and return the `Recipe`; see `load`."""
     known = ["seed", "workers", "plan", *PARTS, *SETTINGS]
     for key in whole:
-        if key not in known and key not in OLD_TABLES.values():
-            raise RecipeError(f"unknown key `{key}` in recipe `{name}`", suggestion(key, known))
+        if key not in known:
+            raise RecipeError(f"unknown key `{key}` in recipe `{name}`", suggest_key(key, known, OLD_TABLES))
     seed = registry.convert_value("`seed`", Seed, whole.get("seed", 0))
     workers = registry.convert_value("`workers`", int, whole.get("workers", 8))
     if workers < 1:
@@ -187,12 +211,10 @@ def _read_component_tables(whole: Mapping[str, Any]) -> dict[str, Any]:
 
 def _read_settings(whole: Mapping[str, Any]) -> dict[str, Any]:
     """Validate the tables that name no component, and return them by their fields in `Recipe`."""
-    written = {key: table_name(whole, key) for key in SETTINGS}
-    if written["adversary"] in whole and whole.get("attack") is None:
-        raise RecipeError(f"[{written['adversary']}] needs an [attack]", '[attack]\nname = "sign_flip"')
+    if "adversary" in whole and whole.get("attack") is None:
+        raise RecipeError("[adversary] needs an [attack]", '[attack]\nname = "sign_flip"')
     settings = {
-        _FIELDS.get(key, key): validate_settings(written[key], model, whole.get(written[key], {}))
-        for key, model in SETTINGS.items()
+        _FIELDS.get(key, key): validate_settings(key, model, whole.get(key, {})) for key, model in SETTINGS.items()
     }
     if whole.get("early_stopping") == {}:  # so that it is noticed, as one with other keys than `metric` is
         settings["early_stopping"] = EarlyStoppingSettings(mode="auto")

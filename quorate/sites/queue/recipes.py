@@ -32,7 +32,8 @@ def load_queued_recipe(path: Path, name: str, clients: int) -> Recipe:
     Raises:
         QuorateError: if clients could not train with the recipe.
     """
-    whole = read_recipe(path)[1]
+    text, _ = read_recipe(path)
+    whole = parse_toml(recipes.translate_old_keys(text, name))
     if not isinstance(whole.get("program"), dict):
         raise RecipeError(f"`{path}` has no table [program]", 'write [program], and below it name = "federated"')
     program, privacy = dict(whole["program"]), whole.get("privacy")

@@ -7,11 +7,11 @@ import json
 import pytest
 from typer.testing import CliRunner
 
+import quorate
 from quorate.analyses.privacy_audit import audit as auditing
 from quorate.analyses.privacy_audit import comparison
 from quorate.cli.commands import app
 from quorate.core.errors import RunError
-from quorate.runs.run import start
 from tests.federated_runs import write_federated
 
 SMALL = {"program": {"rounds": 2, "epochs": 1}}
@@ -91,7 +91,7 @@ def test_reused_attacks_are_reported_in_a_note(recipe, tmp_path, monkeypatch):
 
 @pytest.mark.integration
 def test_a_finished_run_is_audited_with_its_own_model(recipe, tmp_path, monkeypatch, without_reports):
-    run, seen = start(recipe, out=tmp_path / "run"), []
+    run, seen = quorate.run(recipe, out=tmp_path / "run"), []
     monkeypatch.setattr(auditing, "PARTS", {"model": lambda played, progress: seen.append(played.parameters) or []})
     subject = comparison.load_subject(tmp_path / "run", None, None)
     found = comparison.run(subject, tmp_path / "out", False, lambda share: None)

@@ -155,5 +155,3 @@ def test_the_json_of_a_status_keeps_its_keys():
         "training",
     ]
     assert from_json(to_json(STATUS)) == STATUS
-    with pytest.warns(DeprecationWarning, match="`ClientStatus.violations` now"):
-        assert STATUS.clients[0].offences == 0

@@ -2,7 +2,7 @@
 
     cd THIS_FOLDER && PYTHONPATH=CHECKOUT_OF_THE_RELEASE python make_samples.py v0_1
 
-The argument is the release's subfolder: v0_1, v0_2 or v0_3.
+The argument is the release's subfolder: v0_1, v0_2 or v0_3. For 0.1, take `own_parts.py` from commit bdd8d333.
 """
 
 import json

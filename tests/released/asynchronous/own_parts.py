@@ -8,11 +8,7 @@ import torch
 from torch import nn
 
 from quorate.tasks import Data, Task, accuracy
-
-try:
-    from quorate.tasks.embeddings import SparseTask
-except ImportError:  # version 0.1
-    from quorate.sparse.task import SparseTask
+from quorate.tasks.embeddings import SparseTask
 
 WIDTH, SAMPLES = 4, 64
 LABELS = torch.arange(SAMPLES) * 5 % 7 % WIDTH

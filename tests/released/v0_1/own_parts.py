@@ -1,32 +1,29 @@
-"""A user's own parts, as somebody wrote them for Quorate 0.1: by the module paths, names and arguments of then.
+"""A user's own parts, as somebody wrote them for Quorate 0.1, with today's module paths and names.
 
 All numbers are small multiples of powers of two, so that nothing is rounded: every machine computes the same bits.
 """
 
 from dataclasses import dataclass, replace
-from functools import partial
 
 import torch
-from quorate.aggregators import needs, withstands
-from quorate.codecs import Plain
-from quorate.codecs.identity import Identity
-from quorate.hostility import Hostility
-from quorate.learning_rates import LearningRate
-from quorate.learning_rates.constant import constant
-from quorate.node import Node
-from quorate.optimizer import Optimizer
-from quorate.periods import Period, timing
-from quorate.plan import Plan, planned
-from quorate.rand import At, Rand
-from quorate.topologies import Neighbours
-from quorate.trees import branch, leaf
-from quorate.wire import Opens, Wire, require
 from torch import nn
 
-from quorate.attacks import Attack, Seen
+from quorate.attacks import AdversaryView, Attack
+from quorate.core.messages import MessageProperties, Visibility, require
+from quorate.core.node import Node
+from quorate.core.prng import StepContext
+from quorate.core.trees import branch, leaf
 from quorate.exchange import Exchange
+from quorate.exchange.aggregators import needs, withstands
+from quorate.exchange.codecs import Plain
+from quorate.exchange.topologies import Neighbors
+from quorate.programs import Plan, with_plan
 from quorate.tasks import Data, Task, accuracy
 from quorate.training import Training
+from quorate.training.lr_schedules import LearningRate
+from quorate.training.lr_schedules.constant import constant
+from quorate.training.optimizer import Optimizer
+from quorate.training.sync_periods import Period, stateful
 
 
 class Center(nn.Module):
@@ -56,24 +53,24 @@ class Doubled(Plain):
 
     power: int = 1
 
-    def wire(self, before: Wire) -> Wire:
+    def wire(self, before: MessageProperties) -> MessageProperties:
         require(before.number == "real", "doubles real numbers", "put it first")
         return replace(before, l2_bound=before.l2_bound * 2**self.power)
 
     def bound(self, d: int) -> float:
         return 0.0
 
-    def encode(self, x, state, at: At):
+    def encode(self, x, state, at: StepContext):
         return x.mul_(2**self.power), (), {"sent": torch.tensor(at.step)}
 
     def init(self, like):
         return {"sent": torch.tensor(-1)}
 
-    def decode(self, head, side, like, at: At):
+    def decode(self, head, side, like, at: StepContext):
         return head / 2**self.power
 
 
-@needs(Opens.EACH)
+@needs(Visibility.EACH)
 @withstands(lambda n: n - 1)
 def lowest(updates, weights=None, *, f: int):
     """Take the smallest value in every coordinate."""
@@ -84,7 +81,7 @@ def lowest(updates, weights=None, *, f: int):
 class Shifted(Attack):
     """Add one to the honest mean."""
 
-    def forge(self, seen: Seen):
+    def forge(self, seen: AdversaryView):
         return seen.known[0] + 1
 
 
@@ -92,12 +89,16 @@ def now_and_then(step: int, *, tau: int = 3) -> bool:
     return step % tau == 0
 
 
-def pairs(rank: int, size: int, step: int) -> Neighbours:
+def pairs(rank: int, size: int, step: int) -> Neighbors:
     other = rank ^ 1
     return [(rank, 1.0)] if other >= size else [(min(rank, other), 0.5), (max(rank, other), 0.5)]
 
 
-@planned(lambda size, **_: Plan(trainers=size, meets=True, alone=False, says=(("steps", "with a pause"),)))
+@with_plan(
+    lambda size, **_: Plan(
+        trainers=size, collective=True, uses_point_to_point=False, summary=(("steps", "with a pause"),)
+    )
+)
 async def own_sgd(
     node: Node,
     training: Training,
@@ -110,10 +111,10 @@ async def own_sgd(
     learning_rate: LearningRate = constant,
 ):
     """Synchronous SGD that averages gradients in some steps only, and leaves out the others."""
-    assert exchange.bytes_said(training.initial()) == 4 * training.layout.numel
-    assert exchange.sums_in_flight != exchange.sees_each
-    assert not exchange.meets_itself
-    timed = timing(period)
+    assert exchange.message_bytes(training.initial()) == 4 * training.layout.numel
+    assert exchange.uses_all_reduce != exchange.needs_individual_updates
+    assert not exchange.runs_own_collective
+    timed = stateful(period)
     update, initial = optimizer.update(training.layout), training.initial()
     start, shared, own = node.restore(
         {"parameters": initial, "optimizer": {}, "period": timed.init()}, {"exchange": exchange.init(initial)}
@@ -123,7 +124,7 @@ async def own_sgd(
         samples = training.batch(node.rank, step, batch)
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
         if timed.due(branch(shared, "period"), step + 1):
-            at = At(step, node.rank, node.size, training.rand)
+            at = StepContext(step, node.rank, node.size, training.rand)
             gradient, said = await exchange(node, gradient, said, at, training.weights)
             factor = learning_rate(step, node.size)
             parameters, state = await node.compute(update, parameters, gradient, state, factor, donate=True)
@@ -134,8 +135,3 @@ async def own_sgd(
             {"exchange": said},
         )
     return parameters
-
-
-def by_hand() -> Exchange:
-    """Build an exchange by the arguments of then."""
-    return Exchange(Identity(), partial(lowest, f=1), hostility=Hostility(Shifted(), Rand(0), 1, redrawn=False))

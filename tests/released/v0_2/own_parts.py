@@ -20,7 +20,7 @@ from quorate.exchange.codecs import Plain
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Neighbors, periodic
 from quorate.federated.algorithms import Averaging, Outcome
-from quorate.programs import Plan, planned
+from quorate.programs import Plan, with_plan
 from quorate.tasks import Data, Task, accuracy
 from quorate.tasks.embeddings import SparseTask
 from quorate.tasks.vertical import PartyData, PartyModel, PartyTable, PartyTables
@@ -164,7 +164,7 @@ class Halfway(Averaging):
         return Outcome({"parameters": trained.parameters}, {"update": server - trained.parameters}, {})
 
 
-@planned(lambda size, **_: Plan(trainers=size, collective=True, may_leave=False, summary=(("steps", "as written"),)))
+@with_plan(lambda size, **_: Plan(trainers=size, collective=True, may_leave=False, summary=(("steps", "as written"),)))
 async def own_sgd(
     node: Node, training: Training, exchange: Exchange, *, optimizer: Optimizer, steps: int, batch: int = 8
 ):

@@ -3,8 +3,8 @@
     cp -r make_samples.py recipes EMPTY_FOLDER && cd EMPTY_FOLDER
     PYTHONPATH=CHECKOUT_OF_THE_RELEASE python make_samples.py
 
-It is written as a user's script for version 0.3; tests call it with today's code. Commands run as processes of their
-own, and those of unfinished samples are killed with SIGKILL.
+Tests call it with today's code, so it has today's imports; those of version 0.3 are in commit bdd8d333. Commands run as
+processes of their own, and those of unfinished samples are killed with SIGKILL.
 """
 
 import csv
@@ -26,10 +26,10 @@ import tomli_w
 import torch
 
 import quorate
-from quorate.engines.grpc.identity import provisioning
+from quorate.network.identity import provisioning
 from quorate.runs import run, run_folder
-from quorate.runs.federation.attendance.site import Site
-from quorate.runs.federation.queue.entries import Queue
+from quorate.sites.site.site import Site
+from quorate.sites.queue.entries import Queue
 from quorate.runs.recipe.recipe import load
 
 SITES = ("north", "south")
@@ -311,7 +311,7 @@ def make(scratch: Path) -> None:
     with chdir(shutil.copytree(".", scratch / "continued")):
         continue_queue()
         queued = {each.name: run_folder.read(each)["result"] for each in Path("queue/runs").iterdir()}
-        spent = Site(Path("north-home")).spent().total
+        spent = Site(Path("north-home")).spent_epsilon().total
         shutil.rmtree("runs")
         with Command(SWEEP) as command:
             command.finish()

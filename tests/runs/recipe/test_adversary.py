@@ -45,7 +45,7 @@ def attacked(name, adversary="", text=ROBUST):
     ("more", "says"),
     [
         ("[adversary]\nf = 1\n", r"\[adversary\] needs an \[attack\]"),
-        ("[hostile]\nf = 1\n", r"\[hostile\] needs an \[attack\]"),
+        ("[hostile]\nf = 1\n", "(?s)unknown key `hostile`.*write `adversary`"),
         ('[attack]\nname = "sign_flop"\n', "unknown attack `sign_flop`"),
         ('[attack]\nname = "sign_flip"\n[adversary]\nranks = [9]\n', "there is no worker 9"),
         ('[attack]\nname = "sign_flip"\n[adversary]\nf = 5\n', "5 of 5 workers can't be Byzantine"),

@@ -8,9 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.core.errors import DataError, RecipeError
+from quorate.core.settings import ProcessSettings, RecordSettings, SimulatorSettings
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.codecs.identity import Identity
-from quorate.runs.recipe.recipe import ProcessSettings, RecordSettings, SimulatorSettings, load, parse, resolve
+from quorate.runs.recipe.recipe import load, parse, resolve
 from quorate.tasks import Task
 from quorate.training.optimizer import Optimizer
 from tests.commands import READY, RECIPES, write_recipe
@@ -128,7 +129,6 @@ def test_a_task_that_raises_is_named(error, tmp_path):
             {"processes": {"timeout": "5"}},
             "[processes] `timeout`: input should be a valid number, got '5'\nhint: timeout = 5",
         ),
-        ({"simulator": {"paranoid": 1}}, "[simulator] `paranoid`: input should be a valid boolean, got 1"),
         ({"simulator": {"check_aliasing": 1}}, "[simulator] `check_aliasing`: input should be a valid boolean, got 1"),
         ({"simulator": {"batch": "exact"}}, "unknown key `batch` in [simulator]\nhint: did you mean `batching`?"),
         ({"record": {"evaluate": -1}}, "[record] `evaluate`: input should be greater than or equal to 0, got -1"),
