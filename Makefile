@@ -83,7 +83,7 @@ test-gpu: $(READY)
 	$(TESTING) QUORATE_REAL_GPUS=1 $(BIN)/pytest $(PYTEST_FLAGS) tests/gpu
 
 test-flower: $(FLOWER)/.ready
-	$(TESTING) $(FLOWER)/bin/python -m pytest $(PYTEST_FLAGS) tests/engines/flower tests/runs/flower tests/core/test_moved.py
+	$(TESTING) $(FLOWER)/bin/python -m pytest $(PYTEST_FLAGS) tests/engines/flower tests/runs/flower
 
 # Flower needs older versions of some packages than constraints.txt names. It takes all others from $(VENV).
 flower: $(FLOWER)/.ready
