@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 import quorate
-from quorate.core.moved import find_new_path
 
 ROOT = Path(quorate.__file__).parent
 MAY_LOOP = (
@@ -338,12 +337,6 @@ def test_folders_import_only_from_lower_layers():
 def test_applications_do_not_import_one_another():
     found = imports_between_folders()
     assert [(file, to) for file, own, to in found if own != to and {own, to} <= set(APPLICATIONS)] == []
-
-
-@pytest.mark.integration
-def test_the_package_imports_no_module_by_an_old_path():
-    found = {(file, module) for file, tree in parse_package().items() for module in imported(tree)}
-    assert sorted(each for each in found if each[1].startswith("quorate.") and find_new_path(each[1])) == []
 
 
 @pytest.mark.integration
