@@ -227,17 +227,17 @@ def _start_http_endpoint(
     stack: ExitStack, running: Running, http: str | None, allowed_hosts: Sequence[str], access: Access
 ) -> None:
     """Start the HTTP endpoint, if there is one, and print the addresses on which this tier listens."""
-    from quorate.serving.endpoint import http_endpoint
-
     if running.address is not None:
         out_console.print(f"{running.role}: listening for other machines at {running.address}", markup=False)
     if http is not None:
+        from quorate.network.http_app import list_routes
+        from quorate.serving.endpoint import http_endpoint
+
         endpoint = http_endpoint.Endpoint(running.service, running.health, running.metrics)
-        url = stack.enter_context(http_endpoint.listening(http, endpoint, running.handler, allowed_hosts, access))
-        paths = {path: how for path, how in running.handler.routes.items() if running.service or path != "/predict"}
-        out_console.print(
-            f"{running.role}: {url}  ({', '.join(f'{how} {path}' for path, how in paths.items())})", markup=False
-        )
+        api = running.api or http_endpoint.prediction_api(running.service)
+        url = stack.enter_context(http_endpoint.listening(http, endpoint, api, allowed_hosts, access))
+        routes = ", ".join(filter(None, [list_routes(api.routes), "GET /health, GET /metrics"]))
+        out_console.print(f"{running.role}: {url}  ({routes})", markup=False)
         if access.needs_key:
             _log("requests need the API key")
 

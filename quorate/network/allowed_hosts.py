@@ -8,13 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from email.message import Message
 from http import HTTPStatus
 from ipaddress import ip_address
+from typing import TYPE_CHECKING
 
 from quorate.core.errors import RecipeError
 from quorate.network.addresses import format_address, is_ip, parse_address
-from quorate.network.http_handler import Refused
+from quorate.network.http_refusal import Refused
+
+if TYPE_CHECKING:
+    from starlette.datastructures import Headers
 
 Address = tuple[str, int]
 """A host in lower case and a port; 0 stands for the default port of HTTP or HTTPS."""
@@ -90,20 +93,20 @@ class AllowedHosts:
         """Return the URL of each named address behind a proxy with TLS."""
         return [f"https://{_format_host(each)}" for each in self.named]
 
-    def require_host(self, headers: Message) -> None:
+    def require_host(self, headers: Headers) -> None:
         """Reject a request whose `Host` header is not allowed. The port is not checked, as it may be a tunnel's.
 
         Raises:
             Refused: with status 421.
         """
         names = {"localhost", self.own.lower(), *(name for name, _ in self.named)}
-        for text in () if self.any_host else headers.get_all("Host", []):  # browsers always send one
+        for text in () if self.any_host else headers.getlist("Host"):  # browsers always send one
             host = _parse_host(text)
             if host is None or not (host[0] in names or is_ip(host[0])):
                 problem = f"this server does not answer under the name {text[:100]!r}"
                 raise Refused(HTTPStatus.MISDIRECTED_REQUEST, problem, _allow_host_hint(host))
 
-    def require_origin(self, headers: Message, *, has_cookie: bool = False) -> None:
+    def require_origin(self, headers: Headers, *, has_cookie: bool = False) -> None:
         """Reject a cross-origin request from another web page. Programs send no `Origin`, and are accepted.
 
         Args:
@@ -114,7 +117,7 @@ class AllowedHosts:
             Refused: if the origin is not allowed, with status 403.
         """
         own = [headers.get("Host", ""), headers.get("X-Forwarded-Host", "") if has_cookie else ""]
-        for text in headers.get_all("Origin", [""] if has_cookie else []):
+        for text in headers.getlist("Origin") or ([""] if has_cookie else []):
             origin = _parse_origin(text)
             if origin is None or origin not in (*map(_parse_host, own), *self.named):
                 raise Refused(

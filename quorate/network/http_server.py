@@ -1,143 +1,81 @@
-"""HTTP servers with a thread for each connection, and limits on connections. See `http_handler` for requests.
-
-They build on the standard library. cheroot 11.1 fails our tests of slow senders, connections per address and unfinished
-TLS handshakes. aiohttp 3.14 can't limit connections per address.
-"""
+"""Runs uvicorn in a background thread. See `http_app` for requests, and `http_limits` for connections."""
 
 from __future__ import annotations
 
-import socket
-import ssl
-import threading
-import time
-from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, NamedTuple
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import uvicorn
+from anyio.to_thread import current_default_thread_limiter
+from starlette.types import ASGIApp
 
 from quorate.network.background import start_thread
+from quorate.network.http_app import log_failure
+from quorate.network.http_limits import Listener
 
-
-class LimitedServer(ThreadingHTTPServer):
-    """Serves a limited number of connections at a time.
-
-    Args:
-        address: host and port; port 0 takes a free one.
-        most: maximum number of simultaneous connections.
-        refusal: the bytes sent to connections over the limit before they are closed.
-    """
-
-    daemon_threads = True
-    request_queue_size = 128
-
-    def __init__(
-        self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler], most: int, refusal: bytes = b""
-    ) -> None:
-        """Listen on an address for at most `most` concurrent connections; further ones receive `refusal`."""
-        self._free, self._refusal = threading.BoundedSemaphore(most), refusal
-        self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-        super().__init__(address, handler)
-
-    def server_bind(self) -> None:  # the original asks the name service for this machine's name
-        """Bind the socket without the base class's DNS lookup of the host name."""
-        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self.socket.bind(self.server_address)
-        self.server_address = self.socket.getsockname()
-        self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
-
-    def process_request(self, request: Any, client_address: Any) -> None:
-        """Serve a connection in a new thread, or send the refusal and close it if the limit is reached."""
-        if not self._free.acquire(blocking=False):
-            with suppress(OSError):
-                request.sendall(self._refusal)
-            self.shutdown_request(request)
-            return
-        super().process_request(request, client_address)
-
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """Serve a connection, then release its slot in the connection limit."""
-        try:
-            super().process_request_thread(request, client_address)
-        finally:
-            self._free.release()
-
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore a connection that the other side has broken."""
-
-
-class Limits(NamedTuple):
-    """The limits of a `PublicServer`.
-
-    Args:
-        connections: Maximum number of simultaneous connections.
-        per_network: Maximum number of simultaneous connections from one network.
-        network_of: Maps an IP address to the network that it is counted in.
-        seconds: Time for the TLS handshake and a whole request.
-        slowest: Rate in bytes per second below which a download is ended.
-    """
-
-    connections: int
-    per_network: int
-    network_of: Callable[[str], str]
-    seconds: float
-    slowest: float
-
-
-class PublicServer(LimitedServer):
-    """An HTTPS server for untrusted clients, with a deadline for each connection and a connection limit per network."""
-
-    def __init__(
-        self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler], tls: ssl.SSLContext, limits: Limits
-    ) -> None:
-        """Listen on an address for HTTPS connections of untrusted clients, within the given limits."""
-        self._tls, self._limits, self._lock = tls, limits, threading.Lock()
-        self._of_network: Counter[str] = Counter()
-        self._deadlines: dict[socket.socket, float] = {}
-        super().__init__(address, handler, limits.connections)
-
-    def finish_request(self, request: Any, client_address: Any) -> None:
-        """Serve one connection in its own thread, including the TLS handshake, so that a slow client delays nobody."""
-        network = self._limits.network_of(client_address[0])
-        with self._lock:
-            if self._of_network[network] >= self._limits.per_network:
-                return
-            self._of_network[network] += 1
-        try:
-            request.settimeout(self._limits.seconds)
-            with self._tls.wrap_socket(request, server_side=True, do_handshake_on_connect=False) as secured:
-                self.set_deadline(secured, 0)
-                try:
-                    secured.do_handshake()
-                    super().finish_request(secured, client_address)
-                finally:
-                    with self._lock:
-                        del self._deadlines[secured]
-        finally:
-            with self._lock:
-                self._of_network -= Counter([network])  # this also removes a count of zero
-
-    def set_deadline(self, connection: socket.socket, length: int) -> None:
-        """Reset a connection's deadline, allowing time for one request and for downloading `length` bytes."""
-        with self._lock:
-            self._deadlines[connection] = time.monotonic() + self._limits.seconds + length / self._limits.slowest
-
-    def service_actions(self) -> None:
-        """End connections whose deadline has passed; `serve_forever` calls this all the time."""
-        now = time.monotonic()
-        with self._lock:
-            for connection in [each for each, deadline in self._deadlines.items() if deadline < now]:
-                with suppress(OSError):
-                    socket.socket.shutdown(connection, socket.SHUT_RDWR)  # its thread then fails to read or write
+_HEAD_BYTES = 1 << 16  # of a request's line and headers, at most
 
 
 @contextmanager
-def serve_in_background(server: ThreadingHTTPServer) -> Iterator[None]:
-    """Run an HTTP server in a background thread for the duration of the context, then shut it down."""
-    thread = start_thread(lambda: server.serve_forever(poll_interval=0.1), f"HTTP server at port {server.server_port}")
+def serve_in_background(
+    app: ASGIApp,
+    listener: Listener,
+    headers: Mapping[str, str] = {},
+    certificate: Path | None = None,
+    key: Path | None = None,
+) -> Iterator[None]:
+    """Serve an application while the context lasts, and then close the listener.
+
+    Requests that are under way at the end are still answered, but nobody waits for them.
+
+    Args:
+        headers: Headers that are added to every response.
+        certificate: The server's certificate for TLS, as PEM; None serves plain HTTP.
+        key: The certificate's private key, as PEM.
+    """
+    config = uvicorn.Config(
+        partial(listener.run_request, app),
+        interface="asgi3",
+        http="h11",
+        ws="none",
+        lifespan="off",
+        proxy_headers=False,  # or a client could choose the address under which it is limited
+        log_config=None,
+        log_level="critical",  # or strangers would decide what is in the log
+        access_log=False,  # URLs may hold secrets
+        headers=[("Server", "quorate"), *headers.items()],
+        timeout_keep_alive=int(listener.limits.seconds),
+        h11_max_incomplete_event_size=_HEAD_BYTES,
+        ssl_certfile=certificate,
+        ssl_keyfile=key,
+    )
+    config.load()  # here, so that the caller gets the error of a damaged certificate
+    server = uvicorn.Server(config)
+    start_thread(partial(_run, server, listener), f"HTTP server at port {listener.port}")
     try:
         yield
     finally:
-        server.shutdown()
-        server.server_close()
-        thread.join()
+        server.should_exit = True
+        listener.has_closed.wait()
+
+
+def _run(server: uvicorn.Server, listener: Listener) -> None:
+    """Run a server to its end. Outside the main thread, uvicorn installs no signal handlers."""
+    # Other event loops, such as uvloop, would not call `Listener.accept`.
+    with listener, asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        runner.get_loop().set_exception_handler(lambda loop, context: log_failure(context.get("exception")))
+        runner.run(_serve(server, listener))
+
+
+async def _serve(server: uvicorn.Server, listener: Listener) -> None:
+    """Answer requests, and enforce the deadlines of their connections."""
+    # Requests wait for their batch in threads, of which Starlette would use only 40.
+    current_default_thread_limiter().total_tokens = listener.limits.connections
+    serving = asyncio.create_task(server.serve([listener]))
+    while not serving.done():
+        listener.end_overdue_connections()
+        await asyncio.wait([serving], timeout=0.1)
+    serving.result()

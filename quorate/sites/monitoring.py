@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
@@ -19,14 +20,19 @@ from typing import Any
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.metrics_core import GaugeMetricFamily
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
 
 from quorate.core.errors import RunError
 from quorate.federated.round_log import read_rounds
 from quorate.network import background
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.allowed_hosts import AllowedHosts, parse_names
-from quorate.network.http_handler import Refused, RequestHandler
-from quorate.network.http_server import LimitedServer, serve_in_background
+from quorate.network.http_app import check_requests, create_app
+from quorate.network.http_limits import Limits, Listener
+from quorate.network.http_refusal import Refused
+from quorate.network.http_server import serve_in_background
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.handshake import Log
@@ -156,41 +162,30 @@ class _Collector:
             yield family
 
 
-class _Server(LimitedServer):
-    hosts: AllowedHosts
+def _metrics(watched: Watched, request: Request) -> Response:
+    """Return the metrics in the format of Prometheus."""
+    registry = CollectorRegistry()
+    registry.register(_Collector(watched))
+    return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
 
 
-class _Handler(RequestHandler):
-    watched: Watched
-    server: _Server
-    timeout = _SECONDS
+def _health(watched: Watched, request: Request) -> Response:
+    """Return status 200, or 503 with the reason."""
+    problem = "; ".join(filter(None, (background.failures(), watched.problem())))
+    status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
+    return Response(json.dumps({"ok": not problem, "problem": problem}), status, media_type="application/json")
 
-    def check_sender(self) -> None:
-        """Refuse a request whose `Host` or `Origin` header is not allowed."""
-        self.server.hosts.require_host(self.headers)
-        self.server.hosts.require_origin(self.headers)
 
-    def methods(self, path: str) -> Sequence[str]:
-        """Return the allowed HTTP methods: only GET, for every path."""
-        return ("GET",)
+def _check_sender(hosts: AllowedHosts, request: Request) -> None:
+    """Refuse a request whose `Host` or `Origin` header is not allowed."""
+    hosts.require_host(request.headers)
+    hosts.require_origin(request.headers)
 
-    def route(self, method: str, path: str) -> None:
-        """Serve Prometheus metrics at `/metrics` and the health check at `/health`; refuse other paths."""
-        if path == "/metrics":
-            registry = CollectorRegistry()
-            registry.register(_Collector(self.watched))
-            self.send(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(registry))
-        elif path == "/health":
-            problem = "; ".join(filter(None, (background.failures(), self.watched.problem())))
-            status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
-            self.send(status, "application/json", json.dumps({"ok": not problem, "problem": problem}).encode())
-        else:
-            raise Refused(HTTPStatus.NOT_FOUND, "the available paths are /metrics and /health")
 
-    def refuse(self, refused: Refused) -> None:
-        """Send a refusal's problem and hint as a plain-text HTTP error."""
-        hint = "" if refused.hint is None else f"; {refused.hint}"
-        self.send(refused.status, "text/plain", f"{refused.problem}{hint}\n".encode())
+def _refuse(request: Request, refused: Refused) -> Response:
+    """Return a refusal's problem and hint as plain text."""
+    hint = "" if refused.hint is None else f"; {refused.hint}"
+    return PlainTextResponse(f"{refused.problem}{hint}\n", refused.status, refused.headers)
 
 
 @contextmanager
@@ -207,11 +202,13 @@ def serve_monitoring(address: str, watched: Watched, log: Log, allowed_hosts: Se
     host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
     named = parse_names(allowed_hosts)
     try:
-        server = _Server((host, port), _Handler.bind(watched=watched), _CONNECTIONS)
+        listener = Listener(host, port, Limits(_CONNECTIONS, _SECONDS))
     except OSError as error:
         raise RunError(f"can't listen at {address} for metrics: {error.strerror}", "--metrics 9100") from error
-    server.hosts = AllowedHosts.for_programs(host, server.server_name, named)
-    at = f"http://{format_address(host, server.server_port)}"
+    hosts = AllowedHosts.for_programs(host, listener.ip, named)
+    routes = [Route("/metrics", partial(_metrics, watched)), Route("/health", partial(_health, watched))]
+    app = check_requests(create_app(routes, _refuse), partial(_check_sender, hosts), _refuse)
+    at = f"http://{format_address(host, listener.port)}"
     log(f"for monitoring: {at}/metrics and {at}/health")
-    with serve_in_background(server):
+    with serve_in_background(app, listener, {"Connection": "close"}):
         yield at

@@ -6,17 +6,23 @@ import threading
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
 
 from pydantic import BaseModel
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import Request
+from starlette.responses import FileResponse, HTMLResponse, Response
+from starlette.routing import Route
 
 from quorate.core.files import to_json, write_atomically, write_json
 from quorate.core.version import VERSION
 from quorate.engines.grpc.control_plane import Status
 from quorate.engines.grpc.protocol import PROTOCOL as TRAINING_PROTOCOL
 from quorate.engines.grpc.server import FederationServer
+from quorate.network.http_app import read_body
+from quorate.network.http_refusal import Refused
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs.federation.operators import with_registry
 from quorate.runs.recipe.recipe import Recipe
@@ -24,9 +30,10 @@ from quorate.runs.recorder import metrics_path
 from quorate.volunteers import credits, messages, page
 from quorate.volunteers.address import JoinAddress
 from quorate.volunteers.enrolment import Enroller
-from quorate.volunteers.https_server import Answer
+from quorate.volunteers.limits import rate_limit_key
 from quorate.volunteers.places import HOLD, VolunteerPlaces
 
+_JSON = "application/json"
 _FRESH = 2.0  # seconds for which the page is not made again
 
 
@@ -101,26 +108,35 @@ class EnrolmentEndpoint:
         """The command that volunteers type to join."""
         return f"quorate volunteer join {self.joining}"
 
-    def get(self, path: str) -> Answer | None:
-        """Answer a request for a page, a message or a file."""
-        if path == "/":
-            return Answer("text/html; charset=utf-8", page.html(self._cached_document(), self.command).encode())
-        if path == "/status.json":
-            return Answer("application/json", to_json(self._cached_document()).encode())
-        if path == "/ca.pem":
-            return Answer("application/x-pem-file", self.identity.ca)
-        if path == "/offer.json":
-            return Answer("application/json", self._offer)
-        if path.startswith("/clients/"):
-            return _json_answer(self._enroller.look_up_certificate(path.removeprefix("/clients/")))
-        file = self.shared.path(unquote(path.removeprefix("/data/"))) if path.startswith("/data/") else None
-        return None if file is None else Answer("application/octet-stream", file)
+    def routes(self) -> list[Route]:
+        """Return the routes for pages, messages and files."""
+        return [
+            Route("/", lambda request: HTMLResponse(page.html(self._cached_document(), self.command))),
+            Route("/status.json", lambda request: Response(to_json(self._cached_document()), media_type=_JSON)),
+            Route("/ca.pem", lambda request: Response(self.identity.ca, media_type="application/x-pem-file")),
+            Route("/offer.json", lambda request: Response(self._offer, media_type=_JSON)),
+            Route("/clients/{name}", self._look_up_certificate),
+            Route("/data/{name:path}", self._download),
+            Route("/enrol", self._enrol, methods=["POST"]),
+        ]
 
-    def post(self, path: str, address: str, body: bytes) -> Answer | None:
+    def _look_up_certificate(self, request: Request) -> Response:
+        """Answer a question about a client's certificate."""
+        return _json_response(self._enroller.look_up_certificate(request.path_params["name"]))
+
+    def _download(self, request: Request) -> Response:
+        """Return a shared file, or the range of it that resumes a download."""
+        file = self.shared.path(request.path_params["name"])
+        if file is None:
+            raise Refused(HTTPStatus.NOT_FOUND, "there is nothing at this path", "GET / or /status.json")
+        return FileResponse(file, media_type="application/octet-stream")
+
+    async def _enrol(self, request: Request) -> Response:
         """Answer a request to enrol."""
-        if path != "/enrol":
-            return None
-        return _json_answer(self._enroller.enrol(address, messages.read(messages.Enrolment, body, "the volunteer")))
+        assert request.client is not None
+        address = rate_limit_key(request.client.host)
+        enrolment = messages.read(messages.Enrolment, await read_body(request, messages.MAX_REQUEST), "the volunteer")
+        return _json_response(await run_in_threadpool(self._enroller.enrol, address, enrolment))
 
     def write_credits(self) -> None:
         """Write `credits.json` and `credits.html` to the run's folder."""
@@ -152,6 +168,6 @@ class EnrolmentEndpoint:
         return credits.status_document(self.recipe.name, status, found, losses)
 
 
-def _json_answer(message: BaseModel) -> Answer:
+def _json_response(message: BaseModel) -> Response:
     """Serialize a message as an HTTP response of type `application/json`."""
-    return Answer("application/json", message.model_dump_json().encode())
+    return Response(message.model_dump_json(), media_type=_JSON)

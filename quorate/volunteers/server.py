@@ -35,7 +35,6 @@ from quorate.tasks.readers import recorded_files
 from quorate.volunteers import https_server, shared_files
 from quorate.volunteers.address import JoinAddress, authority_code
 from quorate.volunteers.endpoint import EnrolmentEndpoint, SharedData
-from quorate.volunteers.https_server import Routes
 from quorate.volunteers.places import HOLD
 
 _LOCAL = "127.0.0.1"
@@ -166,7 +165,7 @@ def _serve(
                 joining.port,
                 identity.folder / "server.pem",
                 identity.folder / "server.key",
-                Routes(endpoint.get, endpoint.post),
+                endpoint.routes(),
             )
             with listener:
                 run_folder.update(where, {"volunteers": {"share": share, "hold": hold, "address": str(joining)}})

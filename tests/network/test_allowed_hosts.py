@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from contextlib import closing
-from http.client import HTTPConnection, HTTPMessage
+from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
 import pytest
+from starlette.datastructures import Headers
 
 from quorate.core.errors import RecipeError
 from quorate.network.allowed_hosts import AllowedHosts, parse_names
-from quorate.network.http_handler import Refused
+from quorate.network.http_refusal import Refused
 from quorate.serving.endpoint import http_endpoint
 from quorate.serving.language import endpoint as language
 from quorate.sites import monitoring
@@ -23,8 +24,8 @@ def url(request):
     if request.param == "monitoring":
         served = monitoring.serve_monitoring("0", monitoring.Watched(lambda: iter(())), lambda text: None, NAMES)
     else:
-        handler = http_endpoint.Handler if request.param == "predictions" else language.handler(None)
-        served = http_endpoint.listening("127.0.0.1:0", http_endpoint.Endpoint(None, dict, dict), handler, NAMES)
+        api = None if request.param == "predictions" else language.completions_api(None)
+        served = http_endpoint.listening("127.0.0.1:0", http_endpoint.Endpoint(None, dict, dict), api, NAMES)
     with served as found:
         yield found
 
@@ -60,8 +61,7 @@ def test_only_own_and_named_hosts_and_origins_are_answered(url):
 
 
 def test_a_server_for_the_network_accepts_every_host_until_one_is_named():
-    headers = HTTPMessage()
-    headers["Host"] = "model:8000"
+    headers = Headers({"Host": "model:8000"})
     AllowedHosts.for_programs("0.0.0.0", "0.0.0.0", ()).require_host(headers)
     for host, bound, names in (("0.0.0.0", "0.0.0.0", NAMES), ("laptop", "127.0.1.1", []), ("::1", "::1", [])):
         with pytest.raises(Refused, match="does not answer under the name 'model:8000'"):

@@ -40,7 +40,7 @@ def test_a_task_that_dies_is_reported_until_it_is_started_again():
 def test_a_thread_that_dies_turns_health_red(server, monkeypatch, capsys):
     raised = []
     monkeypatch.setattr(threading, "excepthook", lambda facts: raised.append(facts.exc_type))
-    with server(None) as (url, health, _):
+    with server(None) as (url, health):
         batcher = Batcher(lambda items: [], BatchSettings(wait=0))  # which has no result for a request
         assert ask(url, "GET", health)[0] == 200
         batcher.submit(1)

@@ -9,14 +9,16 @@ import ssl
 from contextlib import contextmanager
 
 import pytest
+from starlette.responses import FileResponse, Response
+from starlette.routing import Route
 
 from quorate.core.errors import RunError
+from quorate.network.http_app import read_body
 from quorate.network.identity import provisioning, x509
 from quorate.volunteers import enrolment_client, https_server, messages
 from quorate.volunteers.address import JoinAddress, authority_code
 from quorate.volunteers.enrolment import TooMany
 from quorate.volunteers.enrolment_client import EnrolmentClient
-from quorate.volunteers.https_server import Answer, Routes
 from tests.commands import until
 
 OTHER = x509.authority("other", 1).certificate
@@ -30,15 +32,12 @@ def identities(tmp_path_factory):
 
 
 @contextmanager
-def port(identities, get=lambda path: None, post=lambda path, address, body: None, ca=None):
+def port(identities, *routes, ca=None):
     """Serve routes on loopback, besides the authority's certificate; yield what a volunteer types."""
     own = (identities / "ca.pem").read_bytes()
-
-    def answer(path):
-        return Answer("text/plain", own if ca is None else ca) if path == "/ca.pem" else get(path)
-
+    authority = Route("/ca.pem", lambda request: Response(ca or own))
     files = identities / "server.pem", identities / "server.key"
-    with https_server.listening("127.0.0.1", 0, *files, Routes(answer, post)) as number:
+    with https_server.listening("127.0.0.1", 0, *files, [authority, *routes]) as number:
         yield JoinAddress("127.0.0.1", number, authority_code(own))
 
 
@@ -57,14 +56,14 @@ def test_a_volunteer_trusts_the_authority_of_its_code_only(identities):
 
 @pytest.mark.integration
 def test_refusals_reach_the_volunteer_with_their_hint(identities):
-    def post(path, address, body):
-        raise TooMany(f"no place for {address}", "try again\x1b[2J later")
+    def post(request):
+        raise TooMany(f"no place for {request.client.host}", "try again\x1b[2J later")
 
-    with port(identities, post=post) as address:
+    with port(identities, Route("/enrol", post, methods=["POST"])) as address:
         with pytest.raises(RunError, match=r"the server refuses: no place for 127\.0\.0\.1") as error:
             EnrolmentClient(address).post("/enrol", messages.Enrolment(requests=["x"]), messages.Enrolled)
         assert error.value.hint == "try again [2J later"
-        with pytest.raises(RunError, match="there is nothing at this path"):
+        with pytest.raises(RunError, match="there is no /nothing"):
             EnrolmentClient(address).get("/nothing", messages.Offer)
 
 
@@ -76,22 +75,31 @@ def test_a_file_is_sent_from_the_byte_that_is_missing(identities, tmp_path, monk
     target, seen = io.BytesIO(), []
     target.write(content[:1000])
 
-    def get(path):
-        seen.append(path)
-        if len(seen) == 1:
-            raise ConnectionError("cut")
-        return Answer("application/octet-stream", tmp_path / "file")
+    def get(request):
+        seen.append((request.path_params["name"], request.headers["Range"]))
+        if len(seen) == 1:  # the connection ends after 500 bytes
+            return Response(content[1000:1500], 206, {"Content-Length": str(len(content) - 1000)})
+        return FileResponse(tmp_path / "file")
 
-    with port(identities, get=get) as address:
+    with port(identities, Route("/data/{name}", get)) as address:
         EnrolmentClient(address).read_file("a b", 1000, target, lambda there: None)
     assert target.getvalue() == content
-    assert seen == ["/data/a%20b"] * 2
+    assert seen == [("a b", "bytes=1000-"), ("a b", "bytes=1500-")]
+
+
+def test_strangers_do_not_learn_the_cause_of_a_failure(identities):
+    with (
+        port(identities, Route("/offer.json", lambda request: {}["secret"])) as address,
+        pytest.raises(RunError) as error,
+    ):
+        EnrolmentClient(address).get("/offer.json", messages.Offer)
+    assert error.value.problem == "the server refuses: the server has failed"
 
 
 def test_a_port_on_all_networks_takes_ipv4_too(identities):
     files = identities / "server.pem", identities / "server.key"
     own = (identities / "ca.pem").read_bytes()
-    routes = Routes(lambda path: Answer("text/plain", own), lambda path, address, body: None)
+    routes = [Route("/ca.pem", lambda request: Response(own))]
     with https_server.listening("::", 0, *files, routes) as number:
         assert EnrolmentClient(JoinAddress("127.0.0.1", number, authority_code(own))).authority == own
 
@@ -101,13 +109,17 @@ def test_large_and_slow_requests_are_ended(identities, monkeypatch):
     monkeypatch.setattr(https_server, "_REQUEST_SECONDS", 0.3)
     unknown = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     unknown.check_hostname, unknown.verify_mode = False, ssl.CERT_NONE
-    with port(identities) as address:
+
+    async def enrol(request):
+        return Response(await read_body(request, messages.MAX_REQUEST))
+
+    with port(identities, Route("/enrol", enrol, methods=["POST"])) as address:
         place = address.host, address.port
         connection = http.client.HTTPSConnection(*place, context=unknown, timeout=20)
         connection.putrequest("POST", "/enrol")
         connection.putheader("Content-Length", str(10**8))
         connection.endheaders()
-        assert connection.getresponse().status == 400
+        assert connection.getresponse().status == 413
         connection.close()
         with socket.create_connection(place, timeout=20) as silent:
             assert silent.recv(1) == b""  # no handshake

@@ -10,17 +10,19 @@ import hmac
 import os
 import re
 from collections.abc import Sequence
-from email.message import Message
 from http import HTTPStatus
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from quorate.core.errors import RecipeError
-from quorate.network.http_handler import Refused
+from quorate.network.http_refusal import Refused
+
+if TYPE_CHECKING:
+    from starlette.datastructures import Headers
 
 KEY_VARIABLE = "QUORATE_API_KEY"
 _LONGEST_KEY = 1024  # characters
 _ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://([a-z0-9._-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?")
-_HEADER_NAMES = re.compile(r"[A-Za-z0-9_, -]+")
 
 
 def read_key(file: Path | None) -> str | None:
@@ -62,33 +64,22 @@ class Access:
         self._digest, self.needs_key = _hash(key or ""), key is not None
         self.origins = frozenset(map(_parse_origin, origins))
 
-    def has_key(self, headers: Message) -> bool:
+    def has_key(self, headers: Headers) -> bool:
         """Return whether a request has the right API key, or needs none; the comparison takes constant time."""
-        scheme, _, key = str(headers.get("Authorization", "")).strip().partition(" ")
+        scheme, _, key = headers.get("Authorization", "").strip().partition(" ")
         is_right = hmac.compare_digest(_hash(key.strip()), self._digest)
         return not self.needs_key or (is_right and scheme.lower() == "bearer")
 
-    def require_key(self, headers: Message) -> None:
+    def require_key(self, headers: Headers) -> None:
         """Raise `Refused` with status 401 unless `has_key`."""
         if not self.has_key(headers):
             problem = "the API key is wrong" if "Authorization" in headers else "the request has no API key"
-            raise Refused(HTTPStatus.UNAUTHORIZED, problem, "send the header Authorization: Bearer KEY")
+            hint = "send the header Authorization: Bearer KEY"
+            raise Refused(HTTPStatus.UNAUTHORIZED, problem, hint, {"WWW-Authenticate": "Bearer"})
 
-    def allowed_origin(self, headers: Message) -> str | None:
-        """Return the value of `Access-Control-Allow-Origin`; None unless an allowed page has sent the request."""
-        origin, *others = headers.get_all("Origin", [""])
-        if not origin or others:
-            return None
-        return "*" if "*" in self.origins else str(origin) if origin in self.origins else None
-
-    def cors_headers(self, headers: Message) -> dict[str, str]:
-        """Return the headers that let an allowed page send its request and read the response."""
-        found = {"Vary": "Origin"} if self.origins else {}
-        if (origin := self.allowed_origin(headers)) is not None:
-            found |= {"Access-Control-Allow-Origin": origin, "Access-Control-Expose-Headers": "Retry-After"}
-            if names := _HEADER_NAMES.fullmatch(str(headers.get("Access-Control-Request-Headers", ""))):
-                found |= {"Access-Control-Allow-Headers": names[0], "Access-Control-Max-Age": "600"}
-        return found
+    def allows_origin(self, headers: Headers) -> bool:
+        """Return whether `--allow-origin` allows the web page that has sent a request."""
+        return "*" in self.origins or self.origins.issuperset(headers.getlist("Origin"))
 
 
 def _hash(key: str) -> bytes:

@@ -14,7 +14,6 @@ from quorate.core._precision import HALF_DTYPES, use_precision
 from quorate.runs import final_model, run_folder
 from quorate.runs.final_model import Final
 from quorate.serving.endpoint.cut import resolve_cut
-from quorate.serving.endpoint.http_endpoint import Handler
 from quorate.serving.endpoint.service import Service
 from quorate.serving.tiers.activation_codec import ActivationCodec
 from quorate.serving.tiers.answer import Answer
@@ -27,6 +26,7 @@ from quorate.training.metrics.joined_outputs import on_cpu
 from quorate.training.splitting.inference_units import InferenceUnits
 
 if TYPE_CHECKING:
+    from quorate.serving.endpoint.http_endpoint import Api
     from quorate.serving.tiers.link import Link, LinkState  # need gRPC
 
 Log = Callable[[str], None]
@@ -59,7 +59,7 @@ class Running(NamedTuple):
         address: where it listens for other tiers; None if it does not.
         model: SHA-256 of the parameters.
         link: the connection to the next tier, if there is one.
-        handler: the handler class for HTTP requests.
+        api: the model's HTTP routes; None: POST /predict.
         machines: returns the state of other machines that compute a part.
         wait: runs the serving loop until the end; None if other threads do the work.
     """
@@ -72,7 +72,7 @@ class Running(NamedTuple):
     service: Service | None = None
     address: str | None = None
     link: Link | None = None
-    handler: type[Handler] = Handler
+    api: Api | None = None
     machines: Callable[[], Mapping[str, Any]] | None = None
     wait: Callable[[], object] | None = None
 

@@ -10,7 +10,7 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.runs import run_folder
 from quorate.serving.endpoint.roles import Running
 from quorate.serving.generation.batches import Batches
-from quorate.serving.language import endpoint, model
+from quorate.serving.language import model
 from quorate.serving.language.completions import Completions
 from quorate.serving.placement import plan
 from quorate.serving.placement.plan import Placement
@@ -59,9 +59,10 @@ def _open_completions(asked: Asked, whole: LanguageModel, computer: Computer) ->
 
 def _build_running(asked: Asked, role: str, digest: str, completions: Completions, **more: Any) -> Running:
     """Build the `Running` state of a language model server from its `Completions`."""
-    handler = endpoint.handler(completions)
-    waiting = completions.waiting
-    return Running(role, asked.run, digest, completions.latencies, waiting, handler=handler, **more)
+    from quorate.serving.language.endpoint import completions_api  # imports the HTTP server
+
+    api = completions_api(completions)
+    return Running(role, asked.run, digest, completions.latencies, completions.waiting, api=api, **more)
 
 
 @contextmanager

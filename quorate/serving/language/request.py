@@ -13,6 +13,7 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
+from quorate.network import http_refusal
 from quorate.tasks.language.sampling import Sampling
 
 MOST_TOKENS = 1 << 16
@@ -38,7 +39,7 @@ _UNSUPPORTED: Mapping[str, tuple[Any, ...]] = {
 """Unsupported fields of the API, each with the values that have no effect and are therefore accepted."""
 
 
-class Refused(Exception):
+class Refused(http_refusal.Refused):
     """An error that is sent in reply to a request, in the format of OpenAI's API.
 
     Args:
@@ -48,13 +49,13 @@ class Refused(Exception):
 
     def __init__(self, status: HTTPStatus, message: str, param: str | None = None, code: str | None = None) -> None:
         """Create an error reply with an HTTP status and the error fields of OpenAI's API."""
-        super().__init__(message)
-        self.status, self.message, self.param, self.code = status, message, param, code
+        super().__init__(status, message)
+        self.param, self.code = param, code
 
     def content(self) -> Mapping[str, Any]:
         """Return the body of the reply."""
         kind = "invalid_request_error" if self.status < 500 else "server_error"
-        return {"error": {"message": self.message, "type": kind, "param": self.param, "code": self.code}}
+        return {"error": {"message": self.problem, "type": kind, "param": self.param, "code": self.code}}
 
 
 def invalid(message: str, param: str | None, code: str | None = None) -> Refused:

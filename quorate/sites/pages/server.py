@@ -17,16 +17,22 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from urllib.parse import parse_qs, parse_qsl, unquote
+from urllib.parse import parse_qsl
 
 from markupsafe import Markup
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.routing import Route
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.allowed_hosts import AllowedHosts, is_loopback, parse_names
-from quorate.network.http_handler import Refused, RequestHandler
-from quorate.network.http_server import LimitedServer, serve_in_background
+from quorate.network.http_app import check_requests, create_app, read_body
+from quorate.network.http_limits import Limits, Listener
+from quorate.network.http_refusal import Refused
+from quorate.network.http_server import serve_in_background
 from quorate.runs.federation.handshake import Log
 from quorate.sites.pages import markup
 
@@ -34,13 +40,13 @@ _LOCAL = "127.0.0.1"
 _CONNECTIONS = 32
 _SECONDS = 20.0  # for a request
 _FORM_BYTES = 1 << 16  # at most
-_HTML = "text/html; charset=utf-8"
 _HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "same-origin",  # with `no-referrer`, browsers send forms with `Origin: null`
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
+    "Connection": "close",
 }
 _REPORT_POLICY = "sandbox allow-scripts allow-downloads; frame-ancestors 'none'"
 """A report has scripts of its own, and must not act as this page; the rest of its policy stands in the file."""
@@ -85,88 +91,63 @@ class _ServedPage:
         """Return whether the text equals the page's access secret, comparing in constant time."""
         return hmac.compare_digest(text.encode(), self.secret.encode())
 
-
-class _Handler(RequestHandler):
-    shown: _ServedPage
-    timeout, max_body, common_headers = _SECONDS, _FORM_BYTES, _HEADERS
-
-    def check_sender(self) -> None:
-        """Refuse a request whose `Host` header is not allowed."""
-        self.shown.hosts.require_host(self.headers)
-
-    def route(self, method: str, path: str) -> None:
-        """Dispatch a GET or POST request, and show an unexpected exception as an HTTP 500 page."""
-        try:
-            if method == "GET":
-                self._get(path, parse_qs(self.path.partition("?")[2], keep_blank_values=True))
-            else:
-                self._post()
-        except (Refused, ConnectionError):
-            raise
-        except Exception as error:  # the page says what is wrong, and the training goes on
-            problem = error.problem if isinstance(error, QuorateError) else f"{type(error).__name__}: {error}"
-            self._send_page(HTTPStatus.INTERNAL_SERVER_ERROR, "error", markup.alert(f"This can't be shown: {problem}"))
-
-    def refuse(self, refused: Refused) -> None:
-        """Send a refusal's problem and hint as an HTML error page."""
-        hint = "" if refused.hint is None else f" ({refused.hint})"
-        self._send_page(refused.status, "refused", markup.alert(f"{refused.problem}{hint}"))
-
-    def length_refusal(self, length: str | None) -> Refused:
-        """Return the HTTP 413 refusal that states the largest allowed size of a form."""
-        return Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"A form has at most {_FORM_BYTES} bytes.")
-
-    def _get(self, path: str, query: Mapping[str, list[str]]) -> None:
-        """Check the token or cookie, and send the live page or a report."""
-        shown, more = self.shown, dict[str, str]()
-        if shown.is_secret(query.get("token", [""])[0]):
-            more["Set-Cookie"] = f"{shown.cookie}={shown.secret}; Path=/; HttpOnly; SameSite=Strict"
-        else:
-            self._require_cookie()
-        if path == "/":
-            title, content = shown.page.show()
-            said = ""
-            if "live" not in query:  # the script asks for the parts that change, not for this one
-                said, shown.said = shown.said, shown.said if self.command == "HEAD" else ""
-            self._send_page(HTTPStatus.OK, title, content, said, more)
-        elif (
-            path.startswith("/report/")
-            and (file := shown.page.report(unquote(path.removeprefix("/report/")))) is not None
-        ):
-            self.send(HTTPStatus.OK, _HTML, file.read_bytes(), {"Content-Security-Policy": _REPORT_POLICY})
-        else:
-            raise Refused(HTTPStatus.NOT_FOUND, "There is nothing at this address.")
-
-    def _post(self) -> None:
-        """Check the cookie and origin, handle the submitted form, and redirect to the page or show the error."""
-        shown = self.shown
-        self._require_cookie()
-        shown.hosts.require_origin(self.headers, has_cookie=True)
-        try:
-            shown.said = shown.page.act(dict(parse_qsl(self.read_body().decode("utf-8", "replace"))))
-        except QuorateError as error:
-            hint = f" ({error.hint})" if error.hint else ""
-            title, content = shown.page.show()
-            self._send_page(HTTPStatus.CONFLICT, title, content, Problem(f"Nothing was changed: {error.problem}{hint}"))
-        else:
-            self.send(HTTPStatus.SEE_OTHER, _HTML, b"", {"Location": "/"})
-
-    def _require_cookie(self) -> None:
-        """Refuse the request with HTTP 403 unless its cookie holds the page's secret."""
-        given = (each.strip().partition("=") for each in self.headers.get("Cookie", "").split(";"))
-        shown = self.shown
-        if not any(name == shown.cookie and shown.is_secret(value) for name, _, value in given):
+    def check_sender(self, request: Request) -> None:
+        """Refuse a request with a foreign `Host` or without the secret, and a form from another page."""
+        self.hosts.require_host(request.headers)
+        has_token = request.method != "POST" and self.is_secret(request.query_params.get("token", ""))
+        if not has_token and not self.is_secret(request.cookies.get(self.cookie, "")):
             raise Refused(
                 HTTPStatus.FORBIDDEN,
                 "Open the whole address that the command has printed, with the secret at its end. It prints a new one"
                 " whenever it starts.",
             )
+        if request.method == "POST":
+            self.hosts.require_origin(request.headers, has_cookie=True)
 
-    def _send_page(
-        self, status: HTTPStatus, title: str, content: Markup, said: str = "", more: Mapping[str, str] = {}
-    ) -> None:
-        page = markup.document(title, content, said)
-        self.send(status, _HTML, page.encode("utf-8", "replace"), {"Content-Security-Policy": markup.POLICY, **more})
+    def show(self, request: Request) -> Response:
+        """Return the live page, and turn the token in its address into a cookie."""
+        title, content = self.page.show()
+        said = ""
+        if request.method == "GET" and "live" not in request.query_params:  # the script shows no messages
+            said, self.said = self.said, ""
+        response = _page_response(HTTPStatus.OK, title, content, said)
+        if "token" in request.query_params:
+            response.headers["Set-Cookie"] = f"{self.cookie}={self.secret}; Path=/; HttpOnly; SameSite=Strict"
+        return response
+
+    def show_report(self, request: Request) -> Response:
+        """Return the report that the path names."""
+        file = self.page.report(request.path_params["name"])
+        if file is None:
+            raise Refused(HTTPStatus.NOT_FOUND, "There is nothing at this address.")
+        return HTMLResponse(file.read_bytes(), headers={"Content-Security-Policy": _REPORT_POLICY})
+
+    async def submit(self, request: Request) -> Response:
+        """Handle a submitted form, and redirect to the page or show the error."""
+        body = await read_body(request, _FORM_BYTES)
+        try:
+            self.said = await run_in_threadpool(self.page.act, dict(parse_qsl(body.decode("utf-8", "replace"))))
+        except QuorateError as error:
+            hint = f" ({error.hint})" if error.hint else ""
+            said = Problem(f"Nothing was changed: {error.problem}{hint}")
+            title, content = await run_in_threadpool(self.page.show)
+            return _page_response(HTTPStatus.CONFLICT, title, content, said)
+        return RedirectResponse("/", HTTPStatus.SEE_OTHER)
+
+
+def _page_response(status: HTTPStatus, title: str, content: Markup, said: str = "") -> Response:
+    """Return a whole page, with its content security policy."""
+    page = markup.document(title, content, said)
+    return HTMLResponse(page.encode("utf-8", "replace"), status, {"Content-Security-Policy": markup.POLICY})
+
+
+def _refuse(request: Request, refused: Refused) -> Response:
+    """Return a refusal's problem and hint as a page."""
+    hint = "" if refused.hint is None else f" ({refused.hint})"
+    title = "error" if refused.status == HTTPStatus.INTERNAL_SERVER_ERROR else "refused"
+    response = _page_response(refused.status, title, markup.alert(f"{refused.problem}{hint}"))
+    response.headers.update(refused.headers)
+    return response
 
 
 @contextmanager
@@ -183,16 +164,16 @@ def serve_page(address: str, page: Page, log: Log, allowed_hosts: Sequence[str] 
     host, port = parse_address(f"{_LOCAL}:{address}" if address.isdigit() else address, min_port=0)
     shown = _ServedPage(page, AllowedHosts(host, parse_names(allowed_hosts)))
     try:
-        server = LimitedServer((host, port), _Handler.bind(shown=shown), _CONNECTIONS)
+        listener = Listener(host, port, Limits(_CONNECTIONS, _SECONDS, 8 * _FORM_BYTES))
     except OSError as error:
         raise RunError(f"the page can't be shown at {address}: {error.strerror}", "--page 8080") from error
-    at = format_address(host, server.server_port)
+    at = format_address(host, listener.port)
     url = f"http://{at}/?token={shown.secret}"
     log(f"a page for people: {url} (whoever has this address can use it)")
     for each in shown.hosts.urls():
         log(f"behind a proxy with TLS, the page is at {each}/?token={shown.secret}")
-    if not is_loopback(server.server_name):
-        port = server.server_port
+    if not is_loopback(listener.ip):
+        port = listener.port
         log(
             Problem(
                 f"the page can be reached from other machines, at {at}, and the connection is not encrypted: use"
@@ -200,7 +181,13 @@ def serve_page(address: str, page: Page, log: Log, allowed_hosts: Sequence[str] 
                 f" http://{_LOCAL}:{port}, or `--page {port}` and `ssh -L {port}:localhost:{port}` to this machine"
             )
         )
-    with serve_in_background(server):
+    routes = [
+        Route("/", shown.show),
+        Route("/", shown.submit, methods=["POST"]),
+        Route("/report/{name:path}", shown.show_report),
+    ]
+    app = check_requests(create_app(routes, _refuse), shown.check_sender, _refuse)
+    with serve_in_background(app, listener, _HEADERS):
         yield url
 
 

@@ -10,7 +10,7 @@ import torch
 from quorate.core.prng import Rand
 from quorate.serving.endpoint.http_endpoint import Endpoint, listening
 from quorate.serving.language.completions import Completions
-from quorate.serving.language.endpoint import handler
+from quorate.serving.language.endpoint import completions_api
 from quorate.tasks.language.generation_paths import GenerationPath
 from quorate.tasks.language.model import Gpt
 from quorate.tasks.language.pretrained import PretrainedModel
@@ -30,7 +30,7 @@ TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": SCHE
 def connect(model):
     openai = pytest.importorskip("openai")
     with (
-        listening("127.0.0.1:0", Endpoint(None, dict, dict), handler(Completions(model, "m", 8))) as url,
+        listening("127.0.0.1:0", Endpoint(None, dict, dict), completions_api(Completions(model, "m", 8))) as url,
         openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0) as client,
     ):
         yield client

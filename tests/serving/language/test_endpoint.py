@@ -15,7 +15,7 @@ import torch
 from quorate.serving.endpoint.access import Access
 from quorate.serving.endpoint.http_endpoint import Endpoint, listening
 from quorate.serving.language.completions import Completions
-from quorate.serving.language.endpoint import handler
+from quorate.serving.language.endpoint import completions_api
 from quorate.serving.language.request import Request
 from tests.commands import until
 from tests.network.http_requests import ask
@@ -32,7 +32,7 @@ def completions():
 
 @pytest.fixture(scope="module")
 def url(completions):
-    with listening("127.0.0.1:0", Endpoint(None, dict, dict), handler(completions)) as found:
+    with listening("127.0.0.1:0", Endpoint(None, dict, dict), completions_api(completions)) as found:
         yield found
 
 
@@ -205,7 +205,8 @@ def test_nothing_is_computed_for_a_client_that_has_left(url, completions, monkey
     monkeypatch.setattr(completions.model, "compute", compute)
     body = json.dumps({"model": "mine", "prompt": "a", "n": 128, "max_tokens": 1 << 16, "stream": stream}).encode()
     with socket.create_connection(("127.0.0.1", int(url.rpartition(":")[2]))) as client:
-        client.sendall(b"POST /v1/completions HTTP/1.1\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        head = b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(body)
+        client.sendall(head + body)
         until(lambda: steps)
     until(lambda: not completions.waiting())
     has_left.set()
@@ -218,14 +219,15 @@ def test_a_body_may_come_in_chunks_within_the_limit(url):
         return ask(url, "POST", "/v1/completions", "Transfer-Encoding: chunked", body=body)[0]
 
     assert send(b'10;a=b\r\n{"model":"mine",\r\n1C\r\n"prompt":"a","max_tokens":1}\r\n0\r\nA: b\r\n\r\n') == 200
-    assert send(b"1\r\n{\r\n1000000\r\n") == 413
-    assert [send(each) for each in (b"-1\r\n", b"0x1\r\n", b"1\r\n{}\r\n", b"0\r\n" + b"A: b\r\n" * 40)] == [400] * 4
+    assert send(b"1\r\n{\r\n1000000\r\n" + bytes(1 << 24)) == 413
+    endless_trailer = b"0\r\n" + b"A: ".ljust((64 << 10) + 1, b"b")
+    assert [send(each) for each in (b"-1\r\n", b"0x1\r\n", b"1\r\n{}\r\n", endless_trailer)] == [400] * 4
 
 
 def test_a_key_is_required_and_only_allowed_pages_can_read_replies(completions, url):
     access, endpoint = Access("secret", ["https://Chat.example:443/"]), Endpoint(None, lambda: {"run": "a"}, dict)
     key, page = "Authorization: Bearer secret", "Origin: https://chat.example"
-    with listening("127.0.0.1:0", endpoint, handler(completions), access=access) as own:
+    with listening("127.0.0.1:0", endpoint, completions_api(completions), access=access) as own:
         for wrong in ([], [key + "s"], [key[:-1]], ["Authorization: Basic secret"], ["Authorization: Bearer é"]):
             status, headers, content = ask(own, "GET", "/v1/models", page, *wrong)
             assert (status, json.loads(content)["error"]["code"]) == (401, "invalid_api_key")
@@ -237,9 +239,8 @@ def test_a_key_is_required_and_only_allowed_pages_can_read_replies(completions, 
             {"status": "ok"},
             {"run": "a"},
         ]
-        status, headers, _ = ask(
-            own, "OPTIONS", "/v1/completions", page, "Access-Control-Request-Headers: authorization"
-        )
+        preflight = "Access-Control-Request-Method: POST", "Access-Control-Request-Headers: authorization"
+        status, headers, _ = ask(own, "OPTIONS", "/v1/completions", page, *preflight)
         assert (status, headers["Access-Control-Allow-Headers"]) == (200, "authorization")
         assert "POST" in headers["Access-Control-Allow-Methods"]
         for server, method in ((own, "OPTIONS"), (own, "GET"), (url, "OPTIONS")):

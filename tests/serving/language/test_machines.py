@@ -48,7 +48,7 @@ def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_p
             thread = threading.Thread(target=worker.wait)
             thread.start()
             until(lambda: leader.health()["machines"]["desk"]["connected"])
-            with listening("127.0.0.1:0", Endpoint(None, dict, dict), leader.handler) as url:
+            with listening("127.0.0.1:0", Endpoint(None, dict, dict), leader.api) as url:
                 sampling = Sampling(50, seed=1, top_k=9, presence_penalty=1.0)
                 found = list(stream_from_server(url, run.name, "abc", False, sampling))
                 body = {"model": run.name, "prompt": "abcdefg", "max_tokens": 0, "echo": True, "logprobs": 0}
