@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, ClassVar, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -52,12 +52,12 @@ class MessageHeader(BaseModel):
 H = TypeVar("H", bound=MessageHeader)
 
 
-def frame(header: MessageHeader, *content: bytes | memoryview, exclude: dict[str, Any] | None = None) -> bytes:
-    """Serialize a message, without the fields in `exclude`, which has pydantic's form.
+def frame(header: MessageHeader, *content: bytes | memoryview) -> bytes:
+    """Serialize a message.
 
     The result holds the length of kind and header (4 bytes), the kind (8 bytes), the JSON header and the content.
     """
-    text = header.kind.encode().ljust(8) + header.model_dump_json(exclude=exclude).encode()
+    text = header.kind.encode().ljust(8) + header.model_dump_json().encode()
     return b"".join((_LENGTH.pack(len(text)), text, *content))
 
 

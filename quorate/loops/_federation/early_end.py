@@ -36,25 +36,19 @@ def name_remedy(has_samples: bool, has_clock: bool) -> str:
 
 
 def describe_early_end(
-    settings: Settings,
-    record: Record,
-    step: int,
-    members: Mapping[int, Member],
-    present: Collection[int],
-    validated: Collection[int],
+    settings: Settings, record: Record, step: int, members: Mapping[int, Member], present: Collection[int]
 ) -> str:
     """Return how far a run has come whose last round has a step, and the remedy; "" if it has not ended too early.
 
     Args:
         members: All workers that have connected to this server; `present` has those that still are.
-        validated: Those whose loops have ended right after a pooled validation.
     """
     done = max(step, record.scripts.clock, *(each.position for each in members.values()))
     if settings.steps is None or is_near_end(done, settings.steps, record.pace):
         return ""
     if present and all(members[each].has_finished for each in present):
-        last = max(present, key=lambda each: (members[each].position, each in validated))
-        if last in validated:
+        last = max((members[each] for each in present), key=lambda each: (each.position, each.has_ended_at_validation))
+        if last.has_ended_at_validation:
             return ""
     position = f"{step} of its {settings.steps} steps"
     if record.scripts.clock:

@@ -12,10 +12,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from quorate.loops._federation.revisions import NEWEST, Revision
 from quorate.loops._federation.spool import Spool
 from quorate.loops._federation.wire import TIMEOUTS, Alive, PacketReader, Position, iterate_frames
-from quorate.network.frames import MessageHeader
+from quorate.network.frames import MessageHeader, frame
 from quorate.programs._rounds.messages import Arrival, Packet
 
 _HEADER_BYTES = 1 << 13  # that a packet is taken to occupy besides its tensors
@@ -31,21 +30,12 @@ class Session:
     Args:
         number: The server's random number for it.
         model_bytes: See `PacketReader`.
-        heartbeat: The idle seconds after which to send one; None for never.
-        revision: That of the other end.
+        heartbeat: The idle seconds after which to send one.
         spool: Holds the large packets of both directions; None if they are in memory.
     """
 
-    def __init__(
-        self,
-        number: int,
-        model_bytes: int,
-        heartbeat: float | None,
-        revision: Revision = NEWEST,
-        spool: Spool | None = None,
-    ) -> None:
+    def __init__(self, number: int, model_bytes: int, heartbeat: float, spool: Spool | None = None) -> None:
         self.number = number
-        self.revision = revision
         self.reader = PacketReader(model_bytes, spool)
         self._spool = spool
         self._heartbeat = heartbeat
@@ -64,7 +54,7 @@ class Session:
     def has_large_transfer(self) -> bool:
         """Whether a packet is on its way for whose rest it is worth waiting after a break."""
         sizes = [self.reader.size, *(size for _, size in self._unconfirmed)]
-        return self.revision.has_sessions and (self._start is not None or max(sizes) >= self._large)
+        return self._start is not None or max(sizes) >= self._large
 
     @property
     def patience(self) -> float:
@@ -74,7 +64,7 @@ class Session:
         return max(TIMEOUTS.stall, 8 * self._longest_gap)  # the next piece may be twice as large
 
     def put(self, packet: Packet) -> None:
-        """Queue a packet that `Revision.reduce` has returned."""
+        """Queue a packet."""
         self._unsent.append(packet)
         self._changed.set()
 
@@ -111,9 +101,9 @@ class Session:
         """Send frames until this is cancelled; `count` gets the size of each one that is a part of a packet."""
         while True:
             is_idle = not await self._wait()
-            if self._heartbeat is not None and (is_idle or self._owed >= _CONFIRMED_BYTES):
+            if is_idle or self._owed >= _CONFIRMED_BYTES:
                 self._owed = 0
-                await send(self.revision.frame(Alive(packets=self.reader.position.packets)))
+                await send(frame(Alive(packets=self.reader.position.packets)))
             if self._unsent:
                 await self._write_packet(send, count)
 
@@ -130,9 +120,8 @@ class Session:
     async def _write_packet(self, send: Callable[[bytes], Awaitable[None]], count: Callable[[int], object]) -> None:
         packet = self._unsent.popleft()
         size = packet.count_bytes() + _HEADER_BYTES
-        if self.revision.has_sessions:
-            self._unconfirmed.append((packet, size))
-            self._unconfirmed_bytes += size
+        self._unconfirmed.append((packet, size))
+        self._unconfirmed_bytes += size
         start = self._start
         self._start = None
         for data in iterate_frames(packet, start):

@@ -307,7 +307,7 @@ class Setup(BaseModel):
         naming: What else the model's `state_dict` has; it is not compared.
         optimizers: The result of `describe_optimizers`; a worker with other ones is named, but not refused.
         arithmetic: For audits, what the bits of a step depend on.
-        architecture: What the model computes; a worker of 0.8 does not describe that.
+        architecture: What the model computes; empty in a run that 0.8 or an earlier version has stored.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -380,7 +380,7 @@ class Setup(BaseModel):
 
     @property
     def lacks_naming(self) -> bool:
-        """Whether it may be of version 0.5; an empty naming is known to be true if the optimizers are described."""
+        """Whether 0.5 may have stored it; an empty naming is known to be true if the optimizers are described."""
         return self.naming == Naming() and not self.optimizers
 
     def complete(self, other: Setup) -> Setup:

@@ -1,8 +1,7 @@
 """The packets of `quorate.programs._rounds` on a gRPC stream of a federation's port.
 
-A worker opens its stream with the port's `Hello`, and with `Joining`. The server answers with `Admitted` or `Rejected`.
+A worker opens its stream with a `greeting`, and with `Joining`. The server answers with `Admitted` or `Rejected`.
 Then a packet is a `Head`, followed by the bytes of its tensors in `Piece`s.
-`revisions` says what earlier releases lack.
 """
 
 from __future__ import annotations
@@ -97,8 +96,8 @@ class Admitted(MessageHeader):
 
     kind = "admitted"
     federation: Annotated[str, Field(max_length=200)]
-    run: RunClaim | None = None
-    session: Count = 0
+    run: RunClaim
+    session: Count
     position: Position | None = None
     warning: Annotated[str, Field(max_length=2000)] = ""
 
@@ -116,7 +115,10 @@ class Stopping(MessageHeader):
 
 
 class Rejected(MessageHeader):
-    """The server's last message on a stream; `is_final`: the worker must not reconnect."""
+    """The server's last message on a stream; `is_final`: the worker must not reconnect.
+
+    No release may change it, since it also refuses workers of another protocol.
+    """
 
     kind = "rejected"
     why: Annotated[str, Field(max_length=2000)]

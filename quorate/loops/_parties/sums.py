@@ -19,14 +19,12 @@ class Summed(NamedTuple):
         numbers: The exact part (k,), in float64 and in host memory.
         values: The rounded part (d,), if the terms have one.
         has_overflow: Whether there is no sum since a party's gradients were not finite, and all must see that.
-        are_current: For a sum without values, whether the server and all parties have a release after 0.8.
     """
 
     parties: int
     numbers: Tensor | None = None
     values: Tensor | None = None
     has_overflow: bool = False
-    are_current: bool = False
 
 
 class OwnMetrics(NamedTuple):

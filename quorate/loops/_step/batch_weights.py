@@ -22,16 +22,10 @@ _NEWEST_SHARE = 0.1  # of the usual density
 _DIGITS = 3  # of a secret
 _BASE = 1 << 14  # totals come in float32, which holds the sum of a digit of 1,000 parties exactly
 _NOTHING = 1e-6  # of the usual sum of weights; rounding leaves less of batches that have only padding
-_BY_ROWS = (
-    "each batch counts by its party's rows alone, and not by the denominator of its loss, since {reason}. With class"
-    " weights or padding, the gradient is then not that of the parties' joined batch; {remedy}"
-)
-_EARLIER_RELEASE = _BY_ROWS.format(
-    reason="the server or a party has quorate 0.8", remedy="upgrade the server and all parties"
-)
-_NOISE = _BY_ROWS.format(
-    reason="a party uses Opacus, and its denominator has no noise",
-    remedy='use `reduction="none"`, and take the mean over the rows',
+_NOISE = (
+    "each batch counts by its party's rows alone, and not by the denominator of its loss, since a party uses Opacus,"
+    " and its denominator has no noise. With class weights or padding, the gradient is then not that of the parties'"
+    ' joined batch; use `reduction="none"`, and take the mean over the rows'
 )
 
 
@@ -54,19 +48,12 @@ class BatchWeights:
         summed = self._party.sums.add(f"{name} {self._number}", own, None, 0.0, False, False)
         return summed.parties, [] if summed.numbers is None else summed.numbers.tolist()
 
-    def agree(self, density: float | None, are_current: bool) -> bool:
-        """Agree on the usual density and on the offsets with the parties of a new roll; return False if a sum is lost.
-
-        Args:
-            are_current: Whether the server and all parties know these sums.
-        """
+    def agree(self, density: float | None) -> bool:
+        """Agree on the usual density and on the offsets with a new roll's parties; return False if a sum is lost."""
         party = self._party
         self.is_agreed = False
         self.obstacle = ""
         if party.own is None or not party.own.counts_rows:
-            return True
-        if not are_current:
-            self.obstacle = _EARLIER_RELEASE
             return True
         secret = [secrets.randbelow(_BASE) if party.sums.hides_weights else 0 for _ in range(_DIGITS)]
         parties, sums = self._add("weights", [party.keeps_steps, self._usual is not None, self._usual or 0.0, *secret])

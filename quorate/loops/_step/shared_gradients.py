@@ -38,7 +38,6 @@ from quorate.loops._step.mean_rates import MeanRates
 
 _REMEMBERED = 16  # lengths of this party's gradients
 _SETTLED_STEPS = 40  # after which the parties know whether they go on sharing
-_ROUNDED = "the shared gradients are rounded in spite of `codec`, since the server or a party has quorate 0.8"
 
 
 class SharedGradients:
@@ -67,7 +66,6 @@ class SharedGradients:
         self._norms = norms
         self._watch = watch
         self._weights = BatchWeights(party, number)
-        self._is_exact = False
         if norms is not None and watch is not None:
             norms.get_factor = self._find_running_factor
         self._sizes = [shape.numel() for _, shape, _ in layout.places]
@@ -165,21 +163,18 @@ class SharedGradients:
         return 0 < self._party.outlier_ratio**2 * usual < length
 
     def _begin_roll(self, own: Tensor, density: float | None, is_fault: bool, is_scaled: bool) -> Summed:
-        """Begin with the mean size of each tensor's gradients, and agree on the weights and on the rounding."""
+        """Begin with the mean size of each tensor's gradients, and agree on the weights."""
         lengths = torch.stack([torch.linalg.vector_norm(each) for each in own.split(self._sizes)]).cpu().double()
         sizes = lengths / lengths.new_tensor(self._sizes).clamp(min=1).sqrt()
         summed = self._party.sums.add(f"sizes {self._number}", sizes, None, 0.0, is_fault, is_scaled)
         if summed.numbers is None:
             return summed
-        if summed.are_current and not summed.numbers.any():  # as if all batches have only padding; that gives no unit
+        if not summed.numbers.any():  # as if all batches have only padding; that gives no unit
             return Summed(0)
-        if not self._weights.agree(density, summed.are_current):
+        if not self._weights.agree(density):
             return Summed(0)
         if self._watch is not None:
             self._watch.joins_micro_batches = self._weights.is_agreed
-        self._is_exact = self._party.wants_exact and summed.are_current
-        if self._party.wants_exact and not self._is_exact:
-            self._party.warn(_ROUNDED)
         self._squares = torch.empty_like(own)
         for part, size in zip(self._squares.split(self._sizes), summed.numbers.tolist(), strict=True):
             part.fill_((size / summed.parties) ** 2)
@@ -195,7 +190,7 @@ class SharedGradients:
         values = torch.add(self._residual, own, alpha=party.weight * relative).div_(self._unit)
         # With very different data, a party's gradient is far larger than the mean, which its error must not drown.
         size = min(codes.measure(values), self._mean_size)
-        spacing = None if self._is_exact else codes.choose_spacing(size, len(values))
+        spacing = None if party.wants_exact else codes.choose_spacing(size, len(values))
         parts = self._describe(relative)
         summed = party.sums.add(f"gradients {self._number}", torch.cat(parts), values, spacing, is_fault, is_scaled)
         if summed.numbers is None or summed.values is None:

@@ -93,7 +93,7 @@ class GroupSums:
             return Summed(0, has_overflow=True)
         sums = torch.cat([each[2][1:] for each in received]).double()
         if values is None:
-            return Summed(node.size, sums, are_current=True)
+            return Summed(node.size, sums)
         pairs = zip(received, parts, strict=True)
         return Summed(
             node.size, sums, torch.cat([codes.decode(one[:2], len(part), part.device) for one, part in pairs])

@@ -14,8 +14,6 @@ from quorate.programs._local_steps.skew import LAG, find_skew, is_clear
 from quorate.programs._rounds.messages import Pace, Update
 from quorate.programs._rounds.rule import Round
 
-SQUARES = "squares"
-"""The name of a tensor that workers of 0.7 send once their data are found to differ, and that a server ignores."""
 _WIDTH = 509  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _WINDOW = 8  # steps whose changes are added up, at least
 _KEPT = 16  # windows

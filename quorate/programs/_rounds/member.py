@@ -29,6 +29,7 @@ class Member:
         reached: The step of its last update; likewise its speed, the seconds of its steps, and its last delay.
         position: The same step, or its clock if that is further.
         has_finished: Whether its loop has ended by itself before the run, so that it has no steps left.
+        has_ended_at_validation: Whether it has ended right after a pooled validation.
         is_sending: Whether an update has begun to arrive.
         share: Its share of the data, if that is known; `offer` is set until it has taken that.
     """
@@ -52,6 +53,7 @@ class Member:
     reached: int = 0
     position: int = 0
     has_finished: bool = False
+    has_ended_at_validation: bool = False
     speed: float = 1.0
     step_seconds: float = 0.0
     delay: float = 0.0
@@ -70,6 +72,7 @@ class Member:
         self.reached = update.step
         self.position = max(update.step, 0 if update.schedule is None else update.schedule.clock)
         self.has_finished |= update.ending == "own"
+        self.has_ended_at_validation |= update.follows_validation
         self.speed = update.speed
         self.scale = update.scale
         self.lacks_room = update.lacks_room

@@ -54,7 +54,7 @@ Counts = Annotated[
     dict[Name, Annotated[tuple[float, ...], Field(min_length=2, max_length=MOST_COUNTS)]], Field(max_length=MOST_COUNTS)
 ]
 """What parties have counted together, by name: their number, followed by the sums."""
-Topic = Literal["count", "roll", "step", "pause", "tally", "pool", "recall"]
+Topic = Literal["count", "roll", "step", "pause", "tally"]
 MetricKind = Literal["auc", "c_index", "confusion", "calibration"]
 Ending = Literal["usual", "own", "run"]
 """What the end of a worker's loop means: what its step says, only that it has no steps left, or the end of the run."""
@@ -79,7 +79,6 @@ class Pace(_Header):
         boost: A further factor of the workers' learning rates, which stays in the mean change.
         adaptive_rate: Whether `boost` follows the workers' agreement.
         is_coarse: Whether changes have the method's coarse codec.
-        worth: That of the rule's `Decision`, from which a worker of 0.7 computes its gain.
         skew: That of the rule's `Conditions`.
         shares_gradients: Whether the workers step with their mean gradient, and send their changes only when asked.
         parts: Those into which the workers divide a script's step.
@@ -94,7 +93,6 @@ class Pace(_Header):
     boost: Annotated[float, Field(gt=0, le=LARGEST_BOOST)] = 1.0
     adaptive_rate: bool = False
     is_coarse: bool = False
-    worth: Annotated[float, Field(ge=0)] = 0.0
     skew: Annotated[float, Field(ge=0, le=1)] = 0.0
     shares_gradients: bool = False
     parts: Annotated[float, Field(ge=1, le=1e6)] = 1.0
@@ -244,10 +242,9 @@ class Hello(_Header):
         crc: That of its whole initial model, with which it may need no download.
         generators: A checksum of each global generator.
         samplers: A checksum of the seeds of its samplers.
-        inherits: Whether it can take over a share of the data by a `cursor`, unlike the workers of 0.6.
         holder: Its signed key as a holder of masks.
         auditor: Its public key, if it is an auditor, who only answers questions.
-        can_share: Whether it can share its gradients.
+        can_share: Whether it can share its gradients, which it can't with a sharded model.
         patience: The seconds for which a party waits for another one.
         withholds_metrics: Whether it never takes part in a validation.
     """
@@ -263,7 +260,6 @@ class Hello(_Header):
     crc: Count = 0
     generators: Annotated[tuple[Count, ...], Field(max_length=8)] = ()
     samplers: Count = 0
-    inherits: bool = False
     holder: Hexadecimal = ""
     auditor: Hexadecimal = ""
     can_share: bool = False
@@ -322,7 +318,7 @@ class Update(_Header):
         warms_up: Whether it has shown some to grow by themselves.
         processes: Those of its processes whose own steps it averages, as it does with a clock.
         passes: If its loop ends a run of unknown length, its steps over the length of its loader; otherwise 0.
-        follows_validation: Whether its script has made no step since a pooled validation; None if that is unknown.
+        follows_validation: Whether its script has left the loop without a step since a pooled validation.
         normalises: Whether the trial has shown that its optimizers divide by the size of the gradients.
         step_pieces: How its step can be divided; None if it can't.
         lacks_room: Whether shared gradients would not fit into its free memory.
@@ -358,7 +354,7 @@ class Update(_Header):
     warms_up: bool = False
     processes: Annotated[int, Field(ge=1, le=MOST_CALLS)] = 1
     ending: Ending = "usual"
-    follows_validation: bool | None = None
+    follows_validation: bool = False
     passes: Annotated[float, Field(ge=0, le=1e9)] = 0.0
     normalises: bool = False
     step_pieces: StepPieces | None = None
@@ -491,7 +487,7 @@ class Term(_Header):
     Args:
         sequence: Its number among this process's terms.
         topic: Something to count once in a run, a wish to join the roll, a step's vector, a wish for the model to stay
-            as it is, or a validation. In 0.8, a validation is "pool", and a latecomer's wish for its result "recall".
+            as it is, or a validation.
         name: That of the count or of the step's vector; for a validation, the metric that chooses the best model.
         part: Its place among the `parts` of a step's vector, which are sent without waiting for their totals.
         clock: The script's, with its credit.
@@ -501,8 +497,6 @@ class Term(_Header):
         is_fault: Whether it has no tensors, since the gradients are wrong; `is_scaled`: a `GradScaler` expects that.
         are_alike: Whether the parties have found that they can take local steps.
         is_exact: Whether that part is not rounded after all; the total then has it behind its exact part.
-        is_current: Whether the party has a release after 0.8. If all have, a step's total without a rounded part ends
-            with a further number.
         gain: That of the last step.
         names: Those of a validation's metrics; `version` is that of its model, or -1 for the party's own.
         place: A validation's step on the script's clock, and its number among those of that step; None without a clock.
@@ -533,7 +527,6 @@ class Term(_Header):
     is_fault: bool = False
     is_scaled: bool = False
     is_exact: bool = False
-    is_current: bool = False
     are_alike: bool = False
     gain: Annotated[float, Field(ge=1, le=LARGEST_BOOST)] = 1.0
     names: Annotated[tuple[Name, ...], Field(max_length=MOST_VALUES)] = ()
@@ -568,7 +561,6 @@ class Total(_Header):
         version: That of the model with which it comes, and which the party is to validate; otherwise -1.
         is_past: Whether the other parties have made that validation already.
         names: The metrics of all parties, for which a validation has to be sent again.
-        wants_old_form: Whether it has to be sent again as the parties of 0.8 send theirs.
         rows: The held-out rows of a validation, and `means` its metrics.
         absent: The number of parties that it lacks.
         problem: Why it has no result; `are_apart`: since the parties' weights differ.
@@ -592,7 +584,6 @@ class Total(_Header):
     version: Version = -1
     is_past: bool = False
     names: Annotated[tuple[Name, ...], Field(max_length=MOST_VALUES)] = ()
-    wants_old_form: bool = False
     rows: Count = 0
     means: Annotated[dict[Name, Mean], Field(max_length=MOST_VALUES)] = {}
     absent: Count = 0

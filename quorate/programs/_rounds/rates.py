@@ -174,7 +174,7 @@ class Rates:
         decision = rule.decide(self._state, self._conditions)
         if decision.has_exploded and self._conditions.efforts:
             self._tell_once("explosion", f"step {self._record.step}: {explosions.ADVICE}")
-        factors = {"boost": decision.boost, "stretch": decision.stretch, "worth": _shorten(decision.worth)}
+        factors = {"boost": decision.boost, "stretch": decision.stretch}
         factors["divided_gain"] = min(LARGEST_BOOST, decision.gain) if pace.parts > 1 else 0.0
         self._record.pace = pace.model_copy(update=factors)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import ceil
 from types import MappingProxyType
-from typing import Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
-from pydantic import BaseModel
+from pydantic import BaseModel, field_validator
 
 from quorate.core.trees import Tree
 from quorate.programs._rounds.messages import Counts, Pace
@@ -47,6 +47,14 @@ class Record(BaseModel):
     counts: Counts = {}
     passes: float = 0.0
     early_end: str = ""
+
+    @field_validator("pace", mode="before")
+    @classmethod
+    def _drop_worth(cls, pace: Any) -> Any:
+        """Read a pace that 0.7 to 0.9 have stored, with a key that nothing needs."""
+        if isinstance(pace, dict):
+            return {name: value for name, value in pace.items() if name != "worth"}
+        return pace
 
     def forecast_steps(self, length: int | None) -> int | None:
         """Return the steps after which a run of a length ends; with `split_work`, that is a length of its clock."""

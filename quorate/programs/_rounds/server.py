@@ -13,7 +13,6 @@ from quorate.core.trees import Tree
 from quorate.exchange.codecs.identity import Identity
 from quorate.programs._rounds.choice import Chooser, describe_pace
 from quorate.programs._rounds.coding import Coding, as_messages, read_extras, read_model
-from quorate.programs._rounds.different_data import SQUARES
 from quorate.programs._rounds.health import Health
 from quorate.programs._rounds.history import Entry, History
 from quorate.programs._rounds.member import Member
@@ -482,7 +481,7 @@ class Server:
         context = self._method.make_context(update.version, worker)
         changes = self._coding.read_changes(tensors, update.fragments, context, is_up=True, is_final=update.has_ended)
         names = {name for fragment, each in changes.items() for name in each.name_messages(fragment)}
-        if unknown := sorted(tensors.keys() - names - {STATISTICS, BUFFERS, SQUARES}):
+        if unknown := sorted(tensors.keys() - names - {STATISTICS, BUFFERS}):
             raise InvalidMessage(f"an unexpected tensor {unknown[0]!r}")
         is_too_old = self._drops_old_update(worker, update)
         contributions = {}

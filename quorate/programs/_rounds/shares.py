@@ -23,7 +23,7 @@ class Shares:
 
     def welcome(self, member: Member) -> None:
         """Offer a new process the vacant share that is furthest behind."""
-        if member.share is None and member.hello.inherits and member.hello.version < 0:
+        if member.share is None and member.hello.version < 0:
             self._offer(member, self._list_vacant(member))
 
     def follow(self, member: Member, cursor: Cursor) -> None:

@@ -15,9 +15,8 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.engines.grpc import questions
+from quorate.engines.grpc import protocol, questions
 from quorate.loops._federation import wire
-from quorate.loops._federation.worker import link
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity
 from tests import emulated_gpu
@@ -90,13 +89,13 @@ def case_a_stream_survives_the_loss_of_the_server_and_of_a_worker(folder):
         assert "WARNING" not in net.server.wait()
 
 
-def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
-    def ask_as_0_5(_, federation):
-        question = questions.Question(own=({"settings": {}},))
+def case_other_setups_protocols_and_revoked_workers_are_refused_by_name(folder):
+    def ask_as_client_of_recipe(_, federation):
+        question = questions.Question(own=())
         return asyncio.run(questions.ask(ClientIdentity.load(federation), question, wire.TIMEOUTS)).why
 
-    def greet_with_other_revision(number, **settings):
-        link.REVISIONS = (link.NEWEST._replace(number=99),)
+    def greet_with_later_protocol(number, **settings):
+        protocol.PROTOCOL = 99
         train(number, **settings)
 
     endless = {"count": 10**6, "steps": 10**6, "period": 5, "pause": 0.02}
@@ -104,8 +103,8 @@ def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
         first = net.join(train, 0, **endless)
         net.await_rounds(1)
         assert "refuses `w1`: it has another model" in net.join(train, 1, width=9, **endless).wait()
-        assert f"it runs quorate 0.5, but the server runs {quorate.__version__}" in net.join(ask_as_0_5, 1).result()
-        assert "it runs an older quorate, or serves a recipe" in net.join(greet_with_other_revision, 1).wait()
+        assert "has no recipe" in net.join(ask_as_client_of_recipe, 1).result()
+        assert "(protocol 99), but the server runs" in net.join(greet_with_later_protocol, 1).wait()
         second = net.join(train, 0, **endless)
         assert "another process has connected with the same certificate" in first.wait()
         provisioning.revoke(folder / "net", "w0")

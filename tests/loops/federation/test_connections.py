@@ -14,11 +14,10 @@ import torch
 
 from quorate.core.errors import Stopped
 from quorate.core.jsonl import read_lines
-from quorate.engines.grpc import protocol
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation import session, wire
+from quorate.loops._federation.greeting import make_greeting
 from quorate.loops._federation.naming import Naming
-from quorate.loops._federation.revisions import NEWEST
 from quorate.loops._federation.server import connections, rounds, storage
 from quorate.loops._federation.server.recorded import read_recorded
 from quorate.loops._federation.server.rounds import Rounds
@@ -55,11 +54,10 @@ class Stream:
         self.rejected = self.admitted = None
         self.frames = asyncio.Queue()
         self.read = self.frames.get
-        self._session = Session(0, lab.setup.count_bytes(), None)
+        self._session = Session(0, lab.setup.count_bytes(), heartbeat=3600.0)
         self._sequence = 0
-        greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=NEWEST.configuration, facts={})
         joining = wire.Joining(setup=lab.setup.model_dump(mode="json"), hello=Hello(process=process), **fields)
-        for each in (greeting, joining):
+        for each in (make_greeting(), joining):
             self.frames.put_nowait(frame(each))
         self._writing = asyncio.create_task(self._session.write(self.frames.put))
         self.served = asyncio.create_task(lab.rounds.connections.serve(None, self))

@@ -49,7 +49,7 @@ class Call:
     def admit(self):
         """Return the worker's hello."""
         self.take()
-        self.answer(wire.Admitted(federation="test"))
+        self.answer(wire.Admitted(federation="test", run=wire.RunClaim(name="run", folder="id"), session=1))
         return self.take().hello
 
     def answer(self, message):

@@ -245,6 +245,6 @@ def test_what_scripts_with_masks_log_after_the_end_arrives_as_a_mean(world):
 
 
 def test_a_newcomer_gets_the_share_that_is_furthest_behind():
-    member = Member(Hello(process=1, inherits=True), is_fresh=True)
+    member = Member(Hello(process=1), is_fresh=True)
     Shares(3, dict(enumerate([Cursor(0, 2, 1), Cursor(1, 1, 5), Cursor(2, 1, 9)])), {1: member}).welcome(member)
     assert member.offer == Cursor(1, 1, 5)

@@ -33,21 +33,16 @@ def serve(tmp_path, clock):
 
 @pytest.mark.parametrize("identity", ["net", "older copy"])
 @pytest.mark.parametrize("is_deleted", [False, True])
-@pytest.mark.parametrize("has_claim", [False, True])
-def test_a_lost_run_continues_in_any_folder(serve, tmp_path, capsys, identity, is_deleted, has_claim):
-    first = serve("a/run", "first", training=7)
-    claim = first.claim if has_claim else None
+def test_a_lost_run_continues_in_any_folder(serve, tmp_path, capsys, identity, is_deleted):
+    claim = serve("a/run", "first", training=7).claim
     if is_deleted:
         shutil.rmtree(tmp_path / "a")
     assert serve("other", "second", identity).judge(claim, 7) is None
-    is_known = has_claim or identity == "net"
-    assert ("workers of the run `run` have lost their server" in capsys.readouterr().out) == is_known
+    assert "workers of the run `run` have lost their server" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("has_claim", [False, True])
-def test_only_a_folder_in_the_place_of_the_lost_one_gives_up_a_model_of_its_own(serve, tmp_path, has_claim):
-    first = serve("a/run", "first", training=7)
-    claim = first.claim if has_claim else None
+def test_only_a_folder_in_the_place_of_the_lost_one_gives_up_a_model_of_its_own(serve, tmp_path):
+    claim = serve("a/run", "first", training=7).claim
     assert "still exists" in serve("b/run", "second", training=8).judge(claim, 7).why
     shutil.rmtree(tmp_path / "a")
     refusal = serve("other", "third", training=9).judge(claim, 7)
@@ -119,20 +114,12 @@ def test_a_script_that_names_its_run_waits_for_it(serve):
     assert not run.judge(RunClaim(name="second"), 0).is_final
 
 
-def test_a_worker_of_0_6_is_known_by_its_model(serve):
-    serve("stopped", "first", training=6).end()
-    serve("killed", "second", training=7)
-    run = serve("run", "third")
-    assert run.judge(None, 6).is_final
-    assert [run.judge(None, training) for training in (0, 7, 8)] == [None] * 3
-
-
 def test_the_last_folder_of_a_model_decides_whether_its_run_has_ended(serve):
     first = serve("a", "first", training=7).claim
     serve("b", "second", training=7).end()
-    assert all(serve("c", "third").judge(each, 7).is_final for each in (None, first))
+    assert serve("c", "third").judge(first, 7).is_final
     serve("b", "second", training=7)
-    assert [serve("d", "fourth").judge(each, 7) for each in (None, first)] == [None, None]
+    assert serve("d", "fourth").judge(first, 7) is None
 
 
 def test_a_damaged_list_is_refused_and_a_folder_that_cannot_be_written_is_named(serve, tmp_path, capsys):
@@ -155,11 +142,11 @@ def test_the_end_of_a_run_covers_its_lost_folders_but_no_run_that_began_meanwhil
     assert later.judge(parallel, 7) is None
 
 
-def test_a_worker_of_0_6_may_be_of_an_ended_run_whose_models_are_not_listed(serve, tmp_path):
+def test_a_list_of_0_7_without_models_tells_that_a_run_has_ended(serve, tmp_path):
     (tmp_path / "net").mkdir()
     (tmp_path / "net/runs.json").write_text('{"format":1,"folders":{"old":{"path":"/old","has_ended":true}}}')
-    run = serve("run", "second", training=7)
-    assert [run.judge(None, training) is None for training in (0, 7, 8)] == [True, True, False]
+    for folder_id in ("second", "third"):  # the first of which writes the list again
+        assert "has ended" in serve("run", folder_id).judge(RunClaim(name="old", folder="old"), 7).why
 
 
 def test_a_resumed_run_can_be_lost_again(serve):

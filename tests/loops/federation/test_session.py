@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from quorate.loops._federation import session, wire
-from quorate.loops._federation.revisions import NEWEST, REVISIONS
 from quorate.loops._federation.session import Session
 from quorate.loops._federation.wire import Alive, Head, Piece, Position
 from quorate.network.frames import Spec, unframe
@@ -111,8 +110,8 @@ def read_piece(receiver, size):
 
 @pytest.mark.parametrize(("model", "large"), [(4 << 20, 1 << 20), (24 << 20, 3 << 20), (1 << 30, 16 << 20)])
 def test_a_transfer_is_large_from_an_eighth_of_the_model_within_1_to_16_mib(model, large):
-    for size, revision, expected in ((large - 64, NEWEST, False), (large, NEWEST, True), (large, REVISIONS[-1], False)):
-        receiver = Session(1, model, 5.0, revision)
+    for size, expected in ((large - 64, False), (large, True)):
+        receiver = Session(1, model, 5.0)
         read_head(receiver, size)
         assert receiver.has_large_transfer == expected
 
@@ -143,8 +142,7 @@ def test_an_outage_counts_neither_as_a_gap_nor_as_the_time_of_a_transfer(clock):
     assert read_piece(receiver, 64).seconds == 3
 
 
-@pytest.mark.parametrize(("heartbeat", "expected"), [(5.0, [(1, 2), (3, 4), (8, 5)]), (None, [])])
-def test_packets_are_confirmed_after_each_mebibyte_and_with_each_heartbeat(clock, heartbeat, expected):
+def test_packets_are_confirmed_after_each_mebibyte_and_with_each_heartbeat(clock):
     began = clock.now
     confirmed = []
 
@@ -152,7 +150,7 @@ def test_packets_are_confirmed_after_each_mebibyte_and_with_each_heartbeat(clock
         confirmed.append((clock.now - began, unframe(data, (Alive,))[0].packets))
 
     async def run():
-        receiver = Session(1, MODEL, heartbeat)
+        receiver = Session(1, MODEL, 5.0)
         writing = asyncio.create_task(receiver.write(send))
         size = (512 - 8) << 10  # a header counts as 8 KiB
         for _ in range(5):
@@ -163,7 +161,7 @@ def test_packets_are_confirmed_after_each_mebibyte_and_with_each_heartbeat(clock
         writing.cancel()
 
     clock.run(run())
-    assert confirmed == expected
+    assert confirmed == [(1, 2), (3, 4), (8, 5)]
 
 
 def test_repeated_packets_count_once_for_the_limit_of_unconfirmed_bytes(clock, monkeypatch):

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 import quorate
+from quorate.programs._scaling import rule
 from tests.loops.federation.virtual import World, count_models
 from tests.loops.work.scripts import Noise
 
@@ -69,9 +70,17 @@ def test_a_follower_gets_through_changes(monkeypatch, event):
 
 @pytest.mark.slow
 def test_a_slow_worker_counts_by_its_steps(monkeypatch):
+    decisions = []
+    decide = rule.decide
+
+    def record_decision(*arguments):
+        decisions.append(decide(*arguments))
+        return decisions[-1]
+
+    monkeypatch.setattr(rule, "decide", record_decision)
     world = start(monkeypatch, seconds=4.0)
     (seconds, _), *_ = world.run()
-    assert 4.1 < world.rounds[-3].pace.worth < 4.3
+    assert 4.1 < decisions[-3].worth < 4.3
     assert 260 / 4.25 < seconds < 260 / 2.6
     assert not any(each.pace.skew for each in world.rounds)
 

@@ -19,7 +19,6 @@ from torch.optim.lr_scheduler import LRScheduler
 from quorate.core.errors import RunError
 from quorate.core.trees import map_tree
 from quorate.loops._federation.parties.server import make_server
-from quorate.loops._federation.revisions import NEWEST
 from quorate.loops._federation.setup import to_worker
 from quorate.loops._federation.worker import connection, draws, transport
 from quorate.loops._federation.worker.invitation import Invitation
@@ -35,8 +34,6 @@ class Killed(BaseException):
 
 class Machine:
     """A worker's process, and its `Link`."""
-
-    revision = NEWEST
 
     def __init__(self, world, number, function, kwargs, rate, latency):
         self.world = world

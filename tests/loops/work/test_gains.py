@@ -7,9 +7,9 @@ import torch
 
 import quorate
 from quorate.core.errors import QuorateWarning, RecipeError
-from quorate.loops._federation.revisions import REVISIONS
 from quorate.loops._federation.setup import Settings
 from quorate.loops._settings import LoopSettings
+from quorate.programs._rounds.messages import Update
 from tests.loops.optimizers import SearchingRate
 from tests.loops.transports import run_in_federation
 from tests.loops.work.scripts import Noise
@@ -56,16 +56,18 @@ def test_an_optimizer_that_sets_its_own_rate_keeps_it_and_is_told_so():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("old", [[1], [0, 1]], ids=["worker", "server"])
-def test_plain_sgd_keeps_its_rate_with_a_peer_of_0_7(old):
-    (revision,) = (each for each in REVISIONS if each.release == "0.7")
+def test_plain_sgd_keeps_its_rate_if_another_worker_bears_no_gain():
+    def deny_gain(packet):
+        if not isinstance(packet.header, Update):
+            return packet
+        return packet._replace(header=packet.header.model_copy(update={"bears_gain": False}))
 
-    def reduce_messages(machine):
-        if machine.number in old:
-            machine.tamper = revision.reduce
+    def prepare(machine):
+        if machine.number == 1:
+            machine.tamper = deny_gain
 
-    with pytest.warns(QuorateWarning, match="shortens nothing.*a release before 0.8"):
-        assert train(torch.optim.SGD, reduce_messages)[:2] == (STEPS, 1)
+    with pytest.warns(QuorateWarning, match="shortens nothing.*another worker has no `split_work`"):
+        assert train(torch.optim.SGD, prepare)[:2] == (STEPS, 1)
 
 
 @pytest.mark.parametrize("value", [0.5, 0, True, "2", float("inf"), float("nan")])

@@ -65,19 +65,19 @@ RESTARTED = (1 / 16 + 15 / 16 * (1 / 4 + 0.38 * 1.5**0.5 / 11 ** (1 / 3)) ** 2) 
 
 
 @pytest.mark.parametrize(
-    ("settings", "boost", "worth"),
+    ("settings", "boost"),
     [
-        ({"clock": 0}, 4, 0),
-        ({"clock": 0, **ROBUST}, 2, 0),
-        ({}, RESTARTED, 4),
-        ({"has_fixed_length": True}, RESTARTED, 4),
-        ({"max_gain": 1.5}, 1.5, 4),
+        ({"clock": 0}, 4),
+        ({"clock": 0, **ROBUST}, 2),
+        ({}, RESTARTED),
+        ({"has_fixed_length": True}, RESTARTED),
+        ({"max_gain": 1.5}, 1.5),
     ],
 )
-def test_a_restarted_server_continues_with_at_most_the_stored_boost(settings, boost, worth):
+def test_a_restarted_server_continues_with_at_most_the_stored_boost(settings, boost):
     rates, record, _ = make_rates(vary(ADAPTIVE, boost=4.0), **settings)
     rates.adapt_pace()
-    assert (record.pace.boost, record.pace.worth) == pytest.approx((boost, worth))
+    assert record.pace.boost == pytest.approx(boost)
 
 
 def test_the_stretch_follows_the_fixed_or_else_the_measured_overlap():

@@ -55,8 +55,8 @@ class Run:
         for worker in range(1, size + 1):
             self.join(worker)
 
-    def join(self, worker, inherits=True):
-        self.server.join(worker, Hello(process=worker, inherits=inherits))
+    def join(self, worker):
+        self.server.join(worker, Hello(process=worker))
         return self.advance()[worker].header
 
     def receive(self, worker, header, tensors=()):
@@ -104,25 +104,16 @@ def test_a_newcomer_has_a_predecessor_after_a_loss_or_a_restart(monkeypatch):
     assert Run(monkeypatch, size=0, step=1).join(1).has_predecessor
 
 
-@pytest.mark.parametrize(
-    ("settings", "inherits", "expected"),
-    [
-        ({}, True, (True, True, -5, Cursor(1, 0, 7))),
-        ({}, False, (True, True, -5, None)),
-        (ROBUST, True, (True, True, -5, None)),
-    ],
-)
-def test_a_newcomer_inherits_the_median_scale_and_a_cursor_that_no_liar_can_set(
-    monkeypatch, settings, inherits, expected
-):
+@pytest.mark.parametrize(("settings", "cursor"), [({}, Cursor(1, 0, 7)), (ROBUST, None)])
+def test_a_newcomer_inherits_the_median_scale_and_a_cursor_that_no_liar_can_set(monkeypatch, settings, cursor):
     run = Run(monkeypatch, size=5, workers=5, **settings)
     run.record.warms_up = True
     for share, scale in enumerate([-9, -2, None, -5, 0]):
         run.send(share + 1, 1, scale=scale, cursor=Cursor(share, 0, 7))
     run.advance()
     run.server.leave(2)
-    welcome = run.join(6, inherits)
-    assert (welcome.has_predecessor, welcome.warms_up, welcome.scale, welcome.cursor) == expected
+    welcome = run.join(6)
+    assert (welcome.has_predecessor, welcome.warms_up, welcome.scale, welcome.cursor) == (True, True, -5, cursor)
 
 
 def test_a_liar_sets_neither_the_scale_nor_the_clock(monkeypatch):
@@ -164,13 +155,10 @@ def test_a_restarted_server_screens_its_first_round(monkeypatch):
         assert run.observer.problems == problems
 
 
-def test_the_mean_squares_of_older_workers_are_ignored_and_other_tensors_refused(monkeypatch):
-    run = Run(monkeypatch, pace=vary(WHOLE, skew=0.5), step=7)
-    for worker, value in ((1, 2.0), (2, 5.0)):
-        run.send(worker, 8, extras={"squares": torch.tensor([value]).bfloat16()})
-    assert "squares" not in run.advance()[1].tensors
+def test_an_unknown_tensor_is_refused(monkeypatch):
+    run = Run(monkeypatch)
     with pytest.raises(InvalidMessage, match="unexpected tensor 'other'"):
-        run.send(1, 9, extras={"other": torch.ones(1)})
+        run.send(1, 1, extras={"other": torch.ones(1)})
 
 
 @pytest.mark.parametrize(("has_ended", "boost"), [(False, 0.75**-0.7), (True, 1.0)])

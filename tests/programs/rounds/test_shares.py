@@ -9,8 +9,8 @@ from quorate.programs._rounds.messages import Cursor, Hello
 from quorate.programs._rounds.shares import Shares
 
 
-def make_member(share=None, inherits=True, version=-1, **fields):
-    return Member(Hello(process=1, inherits=inherits, version=version), is_fresh=version < 0, share=share, **fields)
+def make_member(share=None, version=-1, **fields):
+    return Member(Hello(process=1, version=version), is_fresh=version < 0, share=share, **fields)
 
 
 def make_shares(count, cursors, *members):
@@ -18,14 +18,14 @@ def make_shares(count, cursors, *members):
     return Shares(count, by_share, dict(enumerate(members))), by_share
 
 
-def test_only_new_processes_that_can_inherit_get_a_vacant_share_each():
-    others = [make_member(3), make_member(inherits=False), make_member(version=0)]
+def test_only_new_processes_get_a_vacant_share_each():
+    others = [make_member(3), make_member(version=0)]
     members = [*others, make_member(), make_member(), make_member(), make_member()]
     cursors = [Cursor(2, 1, 5), Cursor(0, 1, 9), Cursor(1, 1, 5), Cursor(3)]
     shares, _ = make_shares(4, cursors, *members, make_member(0, is_stalled=True), make_member(1, has_ended=True))
     for each in members:
         shares.welcome(each)
-    assert [each.offer for each in members] == [None] * 3 + [Cursor(1, 1, 5), Cursor(2, 1, 5), Cursor(0, 1, 9), None]
+    assert [each.offer for each in members] == [None] * 2 + [Cursor(1, 1, 5), Cursor(2, 1, 5), Cursor(0, 1, 9), None]
 
 
 def test_an_offer_stands_until_the_worker_reports_that_share():

@@ -6,13 +6,7 @@ from torch import Tensor
 
 from quorate.core.messages import Message
 from quorate.loops._federation.masks.unmasking import Committee, Opened, Unmasking
-from quorate.loops._federation.masks.words import (
-    LOGGED,
-    PIECE,
-    SKEW,
-    decode_numbers,
-    describe_numbers,
-)
+from quorate.loops._federation.masks.words import LOGGED, SKEW, decode_numbers, describe_numbers
 from quorate.loops._federation.questions import Tensors, Waiting, run_together
 from quorate.loops._federation.trust_settings import FEWEST_SUMMED
 from quorate.programs._rounds.coding import read_message
@@ -36,8 +30,6 @@ class Means:
 
     def add(self, worker: int, name: str, tensors: Tensors) -> None:
         """Take a worker's upload, or raise `InvalidMessage`."""
-        if name.startswith(PIECE):
-            return
         if not (name.startswith(LOGGED) or name == SKEW) or not tensors[name]:
             raise InvalidMessage(f"an unexpected tensor {name!r}")
         committee = self._unmasking.committee

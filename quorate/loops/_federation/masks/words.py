@@ -29,8 +29,8 @@ PRECISE = MultiplePrecision(MOST_WORKERS)
 """The encoding of numbers whose scale is unknown."""
 TERMS = "terms."
 """Begins the name of a fragment's terms in a packet."""
-LOGGED, SKEW, PIECE = "~", "skew", "squares."
-"""Begin the names of sums apart from the changes: a logged value, the skew, and what only workers of 0.7 send."""
+LOGGED, SKEW = "~", "skew"
+"""Begin the names of sums apart from the changes: a logged value, and the skew."""
 ROOM = {8: 2.5, 16: 16.0, 32: 1024.0}
 """A block's limit over its mean peak, by the bits of a word."""
 _PER_OCTAVE = 4  # exponents

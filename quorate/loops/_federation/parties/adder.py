@@ -105,8 +105,6 @@ class Adder:
             return found
         if found.values is not None and received[found.workers[0]].term.is_exact:
             return Sum(found.workers, torch.cat([found.numbers.float(), found.values]), None)
-        if found.values is None and all(each.term.is_current for each in received.values()):
-            return found._replace(numbers=torch.cat([found.numbers, found.numbers.new_ones(1)]))
         return found
 
     def _add(self, received: Mapping[int, Received], needs_all: bool) -> Waiting[Sum | None]:

@@ -30,7 +30,6 @@ _SHORTEST_GAP = 8
 _STEPS_PER_ROUND = 50  # times the seconds of a round's upload; with the download, rounds then take 4 % of the time
 _MOST_OPTIMIZERS = 64
 _OF_STEPS = ("roll", "step")
-_OF_VALIDATIONS = ("tally", "pool")
 _OTHER_STEPS = "its steps differ from those of the other parties, in their optimizers or parameter groups"
 
 Group = dict[int, Received]
@@ -113,20 +112,18 @@ class Meetings:
     @property
     def has_validation(self) -> bool:
         """Whether a party waits for a pooled result."""
-        return bool(self._select(*_OF_VALIDATIONS))
+        return bool(self._select("tally"))
 
     def receive(self, worker: int, term: Term, tensors: Tensors, time: float) -> None:
         """Take a term, or raise `InvalidMessage`."""
-        if term.topic == "pool" and term.numbers != 1 + len(term.names):
-            raise InvalidMessage("a validation whose numbers don't match its names")
         words = tallies.count_words(len(term.names)) + binned.count_words(term.forms, term.stage)
         if term.topic == "tally" and term.numbers not in (0, words):
             raise InvalidMessage("a validation whose words don't match its names")
         if term.topic == "count" and not 0 < term.numbers < MOST_COUNTS:
             raise InvalidMessage(f"a count of {term.numbers} numbers")
         received = Received(term, self._adder.read(worker, term, tensors), time)
-        if (position := term.position or term.place) is not None:
-            self._positions[worker] = position
+        if term.position is not None:
+            self._positions[worker] = term.position
         if not term.part:  # the worker has given up any earlier term
             self._drop_terms(worker)
         following = self._following.setdefault(worker, deque())
@@ -248,15 +245,13 @@ class Meetings:
         return self._pause(self._take(group))
 
     def _choose_validation(self, now: float) -> Waiting[None] | None:
-        waiting = self._select(*_OF_VALIDATIONS)
+        waiting = self._select("tally")
         if not waiting:
             return None
         term = min((each.term for each in waiting.values()), key=lambda each: each.place or (-1, 0))
         group = {worker: each for worker, each in waiting.items() if each.term.place == term.place}
         if (task := self._skip_steps(group) or self._agree_on_form(group)) is not None:
             return task
-        if term.topic == "pool":
-            group = _select_like_oldest(group)
         outside = [each for each in self._list_active() if each not in group]
         silent = [each for each in outside if self._is_silent(each, term.place)]
         awaited = [each for each in self._list_coming(term, outside) if each not in silent]
@@ -273,7 +268,7 @@ class Meetings:
 
     def _list_coming(self, term: Term, outside: Collection[int]) -> list[int]:
         """Return those of some workers that may still come to the validation of a term."""
-        if term.topic == "pool" or term.place is None:
+        if term.place is None:
             coming = [*self._list_awaited(term, 0), *self._select("count", "pause")]
             return [each for each in outside if each in coming]
         # The steps of a latecomer say nothing of how far its script is, but its terms do.
@@ -297,20 +292,16 @@ class Meetings:
 
     def _agree_on_form(self, group: Group) -> Waiting[None] | None:
         """Ask for terms again until those of a validation have the same metrics in the same form."""
-        new = {worker: each for worker, each in group.items() if each.term.topic == "tally"}
-        if new and len(new) < len(group):
-            return self._reply(self._take(new), repeats=True, wants_old_form=True)
-        names = tuple(sorted({name for each in new.values() for name in each.term.names}))
-        forms = {each.term.forms for each in new.values()}
+        names = tuple(sorted({name for each in group.values() for name in each.term.names}))
+        forms = {each.term.forms for each in group.values()}
         if len(forms) > 1:
             return self._reply(self._take(group), problem=OTHER_FORMS)
         if len(names) + sum(map(len, forms)) > MOST_VALUES:
             return self._reply(self._take(group), problem=f"the parties have more than {MOST_VALUES} different metrics")
-        if len({(each.term.stage, each.term.edges) for each in new.values()}) > 1:  # as after a restart
-            return self._reply(
-                self._take({worker: each for worker, each in new.items() if each.term.stage}), repeats=True
-            )
-        lacking = {worker: each for worker, each in new.items() if each.term.names != names}
+        if len({(each.term.stage, each.term.edges) for each in group.values()}) > 1:  # as after a restart
+            ahead = {worker: each for worker, each in group.items() if each.term.stage}
+            return self._reply(self._take(ahead), repeats=True)
+        lacking = {worker: each for worker, each in group.items() if each.term.names != names}
         return self._reply(self._take(lacking), repeats=True, names=names) if lacking else None
 
     def _awaits_round(self, paused: Group) -> bool:
@@ -373,7 +364,7 @@ class Meetings:
             absent = [each for each in self._host.record.workers if each not in self._present]
             return others + absent[: max(0, lacking)]
         if self._host.record.is_over:
-            return others if term.topic in _OF_VALIDATIONS else []
+            return others if term.topic == "tally" else []
         if self._shares_gradients:  # nobody can take a step meanwhile, so the model stays as it is
             if term.topic == "pause":
                 return []
@@ -533,8 +524,8 @@ def _select_like_oldest(group: Group) -> Group:
 
 
 def _find_furthest(validating: Group) -> int:
-    """Return the time of the furthest party in a validation; a party of 0.8 tells only its place."""
-    return max((each.term.position or each.term.place or (0, 0))[0] for each in validating.values())
+    """Return the time of the furthest party in a validation."""
+    return max((each.term.position or (0, 0))[0] for each in validating.values())
 
 
 def _pack_model(model: Tree) -> dict[str, Message]:

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-import torch
-
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
 from quorate.loops._federation.parties import terms
@@ -137,10 +135,10 @@ class Pooling:
         valid = self._list_valid()
         for each in reversed(valid):
             is_at_place = term.place is not None and each.place == term.place
-            if is_at_place or (term.ticket and term.ticket in each.tickets):
+            if is_at_place or term.ticket in each.tickets:
                 return each
         is_passed = term.place is not None and any(each.place > term.place for each in valid if each.place)
-        return _UNKNOWN if is_passed or term.topic == "recall" else None
+        return _UNKNOWN if is_passed else None
 
     def find_at(self, time: int) -> Validation | None:
         """Return a validation at a time on the script's clock; one whose model is kept, if there is any."""
@@ -160,14 +158,14 @@ class Pooling:
         """Return the answer to a term whose validation has been decided."""
         is_past = term.ticket not in validation.tickets
         note = "the model that the other parties have validated here" if is_past else "the parties' model"
-        if term.topic == "tally" and is_past and not validation.problem:
+        if is_past and not validation.problem:
             validation = validation._replace(problem=self._explain_no_repetition(term, validation))
         return self._describe(term, validation, note, is_past)
 
     def _explain_no_repetition(self, term: Term, validation: Validation) -> str:
         """Return why a latecomer can't get a result; "" if it can."""
         has_same_weights = are_same_weights(term.fingerprint, validation.fingerprint)
-        if not validation.fingerprint:  # as recorded for parties of 0.8
+        if not validation.fingerprint:  # which a run folder of 0.8 lacks
             has_same_weights = term.version == validation.version >= 0
         if not has_same_weights:
             return _MISSED
@@ -180,8 +178,6 @@ class Pooling:
         return "" if any(map(self._archive.keeps_model, sources)) else _LOST_BEST
 
     def _describe(self, term: Term, validation: Validation, note: str, is_past: bool = False) -> Answer:
-        if term.topic != "tally":
-            return _describe_in_old_form(term, validation, note)
         fields: dict[str, Any] = {"is_past": is_past, "best": self._find_best(_read_goal(term))}
         if validation.problem:
             return Answer(fields | {"problem": validation.problem, "are_apart": validation.problem == _OTHER_WEIGHTS})
@@ -208,7 +204,7 @@ class Pooling:
             place=term.place,
             absent=attendance.absent,
             fingerprint=term.fingerprint,
-            tickets=tuple(each.ticket for each in found if each.ticket),
+            tickets=tuple(each.ticket for each in found),
             reached=(record.generation, record.step),
             best=(max if term.maximizes else min)(known, default=None),
         )
@@ -231,8 +227,6 @@ class Pooling:
     def _find_problem(self, found: Sequence[Term], attendance: Attendance) -> str:
         if self._has_masks and attendance.absent:
             return _ABSENT
-        if found[0].topic != "tally":
-            return _ABSENT if self._has_masks and attendance.are_elsewhere else ""
         if len(found) == 1 and attendance.absent:
             return _ALONE
         if not all(each.fingerprint for each in found):
@@ -262,14 +256,10 @@ class Pooling:
     def _read_sum(self, group: Group, found: Sum, validation: Validation) -> Validation:
         term = group[found.workers[0]].term
         parties = len(found.workers)
-        counted: dict[str, Mean] = {}
+        length = tallies.count_words(len(term.names))
         try:
-            if term.topic == "tally":
-                length = tallies.count_words(len(term.names))
-                rows, means = tallies.decode(found.numbers[:length], parties, needs_all=self._has_masks)
-                counted = binned.compute_metrics(term.forms, found.numbers[length:], rows, parties)
-            else:
-                rows, means = terms.read_old_sums(found.numbers.tolist(), parties)
+            rows, means = tallies.decode(found.numbers[:length], parties, needs_all=self._has_masks)
+            counted = binned.compute_metrics(term.forms, found.numbers[length:], rows, parties)
         except InvalidMessage as error:
             return validation._replace(problem=f"a party has sent {error.problem}")
         return validation._replace(
@@ -298,13 +288,3 @@ def _list_holders(group: Group) -> list[int]:
 
 def _read_goal(term: Term) -> tuple[str, bool] | None:
     return (term.name, term.maximizes) if term.name else None
-
-
-def _describe_in_old_form(term: Term, validation: Validation, note: str) -> Answer:
-    """Return the answer for a party of 0.8. It would take its own metrics for a missing sum, but reads zeros as NaN."""
-    values = validation.values
-    numbers = [0.0] * (1 + len(term.names))
-    if values.keys() >= set(term.names) and not validation.problem:
-        numbers = [validation.rows, *(validation.rows * values[name] for name in term.names)]
-    sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
-    return Answer({"parties": max(1, validation.parties), "note": validation.problem or note}, {terms.NUMBERS: (sums,)})

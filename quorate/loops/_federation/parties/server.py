@@ -273,7 +273,7 @@ class PartiesServer(GuardedServer):
         self._begin_pace(pace.model_copy(update={"number": self.record.pace.number + 1}))
 
     def _introduce(self, worker: int, member: Member, now: float) -> None:
-        """Go back to local steps for a worker of an earlier release, or with a sharded model."""
+        """Go back to local steps for a worker with a sharded model."""
         if self.record.pace.shares_gradients and not member.hello.can_share and not self.record.is_over:
             text = "can't share gradients, so all take local steps again, and the model may end far worse"
             self._observer.note_problem(worker, "differs", text)

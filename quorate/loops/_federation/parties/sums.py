@@ -38,7 +38,6 @@ class _Answer(NamedTuple):
     parties: int = 0
     numbers: Sequence[float] = ()
     has_overflow: bool = False
-    are_current: bool = False
 
 
 def _read_numbers(total: Total, packet: Packet, template: Tensor) -> list[float]:
@@ -123,23 +122,16 @@ class ServerSums:
             self._committee = total.committee
         return total
 
-    async def add_numbers(
-        self, worker: PartyWorker, topic: Topic, numbers: Sequence[float], **fields: Any
-    ) -> tuple[Total, list[float]]:
-        """Send some numbers until a server has answered, and return the total with its sums."""
-        own = torch.tensor(numbers, dtype=torch.float64, device="cpu")
-        while True:
-            term = self.make_term(worker, topic, numbers=len(own), **fields)
-            answer = await self.ask(worker, term, self.pack(term, own))
-            if answer is not None and not answer[0].repeats:
-                return answer[0], _read_numbers(*answer, own)
-
     def count(self, name: str, numbers: Sequence[float]) -> Sequence[float] | None:
         """See `Sums`."""
+        own = torch.tensor(numbers, dtype=torch.float64, device="cpu")
 
         async def ask(worker: PartyWorker) -> tuple[list[float], bool]:
-            total, sums = await self.add_numbers(worker, "count", numbers, name=name)
-            return [total.parties, *sums], worker.is_over
+            while True:
+                term = self.make_term(worker, "count", numbers=len(own), name=name)
+                answer = await self.ask(worker, term, self.pack(term, own))
+                if answer is not None and not answer[0].repeats:
+                    return [answer[0].parties, *_read_numbers(*answer, own)], worker.is_over
 
         found, is_over = self.run(ask)
         if found[0]:
@@ -188,7 +180,7 @@ class ServerSums:
         def make_packets(worker: PartyWorker) -> Iterator[Packet]:
             common = {"name": name, "roll": worker.roll, "parties": self._parties, "parts": len(parts)}
             common |= {"is_fault": is_fault, "is_scaled": is_scaled, **self.report()}
-            common |= {"is_exact": spacing is None, "is_current": values is None, "noise": noise}
+            common |= {"is_exact": spacing is None, "noise": noise}
             for part, (exact, rounded) in enumerate(parts):
                 entries = 0 if rounded is None else len(rounded)
                 term = self.make_term(worker, "step", part=part, numbers=len(exact), entries=entries, **common)
@@ -209,8 +201,7 @@ class ServerSums:
             if not first.parties or any(each.parties != first.parties for each in totals):
                 return _Answer(first.clock, has_overflow=any(each.has_overflow for each in totals))
             sums, self._values = terms.join(packets, parts, is_exact=spacing is None)
-            are_current = values is None and terms.are_current(packets[0], numbers)
-            return _Answer(first.clock, first.parties, sums.tolist(), are_current=are_current)
+            return _Answer(first.clock, first.parties, sums.tolist())
 
         answer = _Answer(*self.run(ask))
         self.position = answer.position
@@ -222,7 +213,7 @@ class ServerSums:
                 summed = torch.zeros_like(values.zero_(), dtype=torch.float32)
             self._team.follow_tensors([summed])
         sums = torch.tensor(answer.numbers, dtype=torch.float64, device="cpu")
-        return Summed(answer.parties, sums, summed, are_current=answer.are_current)
+        return Summed(answer.parties, sums, summed)
 
     def count_roll(self, worker: PartyWorker) -> int:
         """Return the parties of the present step's sums; 0 if `add` would send nothing."""

@@ -18,7 +18,7 @@ from quorate.loops._settings import _to_tables
 from quorate.loops._step import codes
 from quorate.privacy.fixed_point import DTYPES
 from quorate.programs._rounds.coding import read_message
-from quorate.programs._rounds.messages import MOST_PARTS, Mean, Packet, Term
+from quorate.programs._rounds.messages import MOST_PARTS, Packet, Term
 
 NUMBERS, VALUES, MASKED, HOLDERS = "numbers", "values", "masked", "holders"
 WORD_SPACING = 1 / 16
@@ -52,11 +52,6 @@ def _read_floats(total: Packet, count: int) -> Tensor:
     return read_message(total.tensors, NUMBERS, (torch.empty(count, dtype=torch.float32, device="meta"),))[0]
 
 
-def are_current(total: Packet, numbers: Tensor) -> bool:
-    """Return whether a total has the further number that answers `Term.is_current`, given a term's numbers."""
-    return [each.shape for each in total.tensors.get(NUMBERS, ())] == [(len(numbers) + 1,)]
-
-
 def join(totals: Sequence[Packet], parts: Sequence[Part], is_exact: bool) -> Part:
     """Return the whole sum from the totals of some parts, or raise `InvalidMessage`."""
     numbers = []
@@ -64,7 +59,7 @@ def join(totals: Sequence[Packet], parts: Sequence[Part], is_exact: bool) -> Par
     for total, part in zip(totals, parts, strict=True):
         count = len(part.numbers)
         if part.values is None:
-            floats = _read_floats(total, count + are_current(total, part.numbers))
+            floats = _read_floats(total, count)
         elif is_exact:
             floats = _read_floats(total, count + len(part.values))
             values.append(floats[count:].to(part.values.device))
@@ -149,9 +144,7 @@ def describe_sum(term: Term) -> tuple[object, ...]:
     """Return all in which the terms of one sum agree."""
     if term.topic == "tally":
         return term.topic, term.numbers, term.names, term.forms, term.stage, term.edges
-    model = term.version if term.topic == "pool" else None
-    name = (term.name, "exact") if term.is_exact else term.name
-    return term.topic, name, term.part, term.roll, term.parties, term.numbers, term.entries, term.names, model
+    return term.topic, term.name, term.is_exact, term.part, term.roll, term.parties, term.numbers, term.entries
 
 
 def compute_subject(term: Term) -> bytes:
@@ -159,19 +152,3 @@ def compute_subject(term: Term) -> bytes:
     if term.noise is None:
         return digest_of_json(list(describe_sum(term)))
     return demand_uploads(digest_of_json([*describe_sum(term), term.noise]), term.noise.fewest)
-
-
-def write_old_sums(rows: int, means: Sequence[Mean]) -> list[float] | None:
-    """Return a party's validation as the parties of 0.8 send it; None if that form can't hold it."""
-    if not rows:
-        return [0.0] * (1 + len(means))
-    totals = [rows * each.value for each in means if each.value is not None and each.rows == rows]
-    if len(totals) < len(means) or max(map(abs, totals)) >= LARGEST_NUMBER:
-        return None
-    return [rows, *totals]
-
-
-def read_old_sums(sums: Sequence[float], parties: int) -> tuple[int, list[Mean]]:
-    """Return the rows and the means of a sum of several results of `write_old_sums`."""
-    rows = max(0, round(sums[0]))
-    return rows, [Mean(each / rows if rows else None, rows, parties) for each in sums[1:]]

@@ -30,7 +30,6 @@ from quorate.programs._rounds.messages import Mean, Total
 from quorate.training._miniature import list_parameters
 
 _SERVER_GONE = "the run has ended, and its server does not answer"
-_OLD_FORM = "the server or a party has release 0.8, which can't pool {what}; upgrade it"
 _MISSED_BEST = (
     "this party has missed a validation with a better `{name}`, {best:.4g}, so its script would take this model for the"
     " best one. The other parties have got this result, and the server keeps the best model in `best.safetensors`"
@@ -69,8 +68,6 @@ class Validator:
         self._parts = parts
         self._team = team
         self._warn = warn
-        self.reads_tallies: Callable[[], bool] = lambda: True
-        """Returns whether the present server has a release after 0.8."""
         self._paused_at = -1  # the script's steps at its last pause
         self._pooled_at = -1
         self._last_place: Place | None = None
@@ -255,13 +252,8 @@ class Validator:
         name, maximizes = goal or ("", False)
         fields = fields | {"name": name, "maximizes": maximizes, "ticket": secrets.randbits(52) + 1}
         fields |= {"names": tuple(own), "best": None if goal is None else self._best.get(goal)}
-        wants_old_form = False
         binning = Binning(counted)
         while True:
-            if wants_old_form or not self.reads_tallies():
-                if counted:
-                    return Total(sequence=0, problem=_OLD_FORM.format(what=f"`{counted[0].form.name}`"))
-                return await self._send_in_old_form(worker, rows, own, fields)
             words = tallies.encode(rows, [own.get(each, tallies.Tally()) for each in fields["names"]], sums.has_masks)
             words = torch.cat([words, binning.count().int()])
             stage = {"forms": binning.forms, "stage": binning.stage, "edges": binning.compute_checksum()}
@@ -278,24 +270,6 @@ class Validator:
             else:
                 binning = Binning(counted)
                 fields["names"] = answer[0].names or fields["names"]
-                wants_old_form = answer[0].wants_old_form
-
-    async def _send_in_old_form(
-        self, worker: PartyWorker, rows: int, own: Mapping[str, tallies.Tally], fields: Mapping[str, Any]
-    ) -> Total:
-        """Do the same as a party of 0.8 does, unless that would give a wrong result."""
-        numbers = terms.write_old_sums(rows, [each.compute_mean() for each in own.values()])
-        if numbers is None:
-            return Total(sequence=0, problem=_OLD_FORM.format(what="metrics that are huge or not finite"))
-        if not self.reads_tallies() and self._script.clock.is_behind:
-            return Total(sequence=0, problem=_OLD_FORM.format(what="validations that a party has missed"), is_past=True)
-        if not fields["fingerprint"]:
-            return Total(sequence=0, problem=_OLD_FORM.format(what="the metrics of a party's own model"))
-        total, sums = await self._sums.add_numbers(worker, "pool", numbers, **{**fields, "names": tuple(own)})
-        if not sums or sums[0] < 0.5:
-            return Total(sequence=0, problem=total.note or _SERVER_GONE)
-        rows, means = terms.read_old_sums(sums, total.parties)
-        return total.model_copy(update={"rows": rows, "means": dict(zip(own, means, strict=True))})
 
     def _accept(self, total: Total, goal: tuple[str, bool] | None) -> Pooled:
         """Return what the script may learn of a total, and follow whether it knows the run's best result."""

@@ -18,12 +18,12 @@ from quorate.core.keys import KEY_BYTES, Signer, Unsealer, is_signed
 from quorate.core.terminal import escape_line
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
-from quorate.engines.grpc.connection import ServerUnreachable, read_message
+from quorate.engines.grpc.connection import read_message
 from quorate.loops._columns.prepared import Preparation
 from quorate.loops._columns.terms import Categories, Stages, Statistics, Words
+from quorate.loops._federation.greeting import make_greeting, raise_if_refused
 from quorate.loops._federation.preparation import category_table
 from quorate.loops._federation.preparation.messages import Awaiting, Keys, Meeting, Part, Preparing, Stage, Stored
-from quorate.loops._federation.revisions import NEWEST
 from quorate.loops._federation.wire import TIMEOUTS, Rejected
 from quorate.network._relayed_stream import open_relayed_stream
 from quorate.network.channels import channel_options
@@ -114,12 +114,11 @@ class Preparer(ReconnectingClient[Preparation | None]):
 
     async def _connect(self, address: str) -> Preparation | None:
         secrets = None if self._signer is None else _Secrets(self._signer, self._opening)
-        greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=NEWEST.configuration, facts={})
         method = f"/{protocol.SERVICE}/{protocol.METHOD}"
         self._notice_due = time.monotonic() + _FIRST_NOTICE
         self.names = ()
         with open_relayed_stream(self._identity, address, channel_options(self._settings), method) as call:
-            await call.write(frame(greeting))
+            await call.write(frame(make_greeting()))
             await call.write(frame(self._opening.model_copy(update={"keys": secrets and secrets.public})))
             message, content = await self._read(call, (Stored,) if secrets is None else (Stored, Meeting))
             if isinstance(message, Stored):
@@ -181,17 +180,7 @@ class Preparer(ReconnectingClient[Preparation | None]):
         """Return the server's next message that is no heartbeat, or raise if it ends the stream."""
         while True:
             message, content = await read_message(call, (*expected, Awaiting, Rejected, protocol.Refusal), _SILENCE)
-            if isinstance(message, protocol.Refusal) and message.final:
-                raise RunError(
-                    f"the server refuses `{self._identity.name}`; it runs an older quorate, or serves a recipe"
-                    f" ({escape_line(message.why)})",
-                    "install this version of quorate there, and start `quorate federation serve` without a recipe",
-                )
-            if isinstance(message, Rejected) and message.is_final:
-                why = escape_line(message.why)
-                raise RunError(f"the server refuses `{self._identity.name}`: {why}", escape_line(message.hint) or None)
-            if isinstance(message, Rejected | protocol.Refusal):
-                raise ServerUnreachable(escape_line(message.why))
+            raise_if_refused(message, self._identity.name)
             self._was_answered = True
             self._last_contact = time.monotonic()
             if not isinstance(message, Awaiting):

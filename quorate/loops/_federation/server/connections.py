@@ -16,14 +16,15 @@ import grpc
 
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
+from quorate.core.terminal import escape_line
 from quorate.core.version import VERSION
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc.control_plane import ClientStatus
 from quorate.engines.grpc.questions import Answer, Question
 from quorate.engines.grpc.sessions import sleep_and_measure_stall
+from quorate.loops._federation.greeting import NO_RECIPES, find_greeting_problem, make_refusal
 from quorate.loops._federation.preparation.messages import Preparing
 from quorate.loops._federation.preparation.server import Preparations
-from quorate.loops._federation.revisions import MissingFeature, Revision, find_revision
 from quorate.loops._federation.server.enrolment import Enroller
 from quorate.loops._federation.server.guarded import find_role_problem
 from quorate.loops._federation.server.run_identity import RunIdentity
@@ -60,7 +61,6 @@ _SAME_SETUP = (
 _REPLICAS = "for replicas, create a shared secret: quorate federation invite FOLDER NAME --members 20"
 _CONTEST_SECONDS = 300.0
 _RESUME_SECONDS = 30.0  # for which a broken transfer waits for its worker
-_NO_RECIPES = "this server serves scripts that call `quorate.distributed`, and has no recipe"
 
 
 @dataclass
@@ -120,22 +120,14 @@ class Connection:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def send(self, packet: Packet) -> None:
-        """Queue what the worker's release can read of a packet; refuse the worker if it would miss a feature."""
-        revision = self.session.revision
-        if self.closed.done():
-            return
-        try:
-            self.session.put(revision.reduce(packet))
-        except MissingFeature as error:
-            why = f"it runs quorate {revision.release}, which does not support {error.feature}, but the run uses that"
-            self.peer.problem = why
-            self.peer.is_refused = True
-            self.close(Rejected(why=why, hint=f"install quorate {VERSION} on this worker", is_final=True))
+        """Queue a packet, unless the session has ended."""
+        if not self.closed.done():
+            self.session.put(packet)
 
     def close(self, last: Rejected | Released | Stopping | None = None) -> None:
         """End the session."""
         if not self.closed.done():
-            self.closed.set_result(last if last is not None and self.session.revision.reads(type(last)) else None)
+            self.closed.set_result(last)
 
 
 class Event(NamedTuple):
@@ -190,12 +182,9 @@ class Connections:
                     await context.write(frame(last))
 
     def refuse_question(self, number: int, question: Question) -> Answer:
-        """Answer the question with which a worker of version 0.5, or the client of a recipe, begins."""
-        why = _NO_RECIPES
-        if any("settings" in each for each in question.own):
-            why = f"it runs quorate 0.5, but the server runs {VERSION}: install the server's version on all workers"
-        self._note_refusal(self._find_peer(number), why)
-        return Answer(state="refused", why=why)
+        """Answer the question with which the client of a recipe begins."""
+        self._note_refusal(self._find_peer(number), NO_RECIPES)
+        return Answer(state="refused", why=NO_RECIPES)
 
     def count_violation(self, peer: Peer, problem: str) -> None:
         """Count an invalid message, and exclude the worker after too many."""
@@ -290,21 +279,17 @@ class Connections:
         try:
             number, _ = self._identity.authenticate_client(pem)
         except AccessDenied as error:
-            if find_secret(self._identity.registry, pem) is not None:
-                return await self._enrol(pem, context)
-            if is_unlisted_member(self._identity.registry, pem):
-                return await self._restore(pem, context, error.problem)
-            self._log(Problem(f"a connection was rejected: {error.problem}"))
-            return await _refuse_stranger(context, error.problem)
+            return await self._serve_unlisted(pem, context, error.problem)
         except (QuorateError, OSError) as error:  # the file may be repaired, so the worker tries again
             self._log(Problem(f"a connection can't be accepted now: {describe(error)}"))
             return protocol.Refusal(why="it can't read its list of clients", final=False)
         peer = self._find_peer(number)
         try:
-            revision = await _read_revision(context)
-            if revision is None:
-                self._note_refusal(peer, _NO_RECIPES)
-                return protocol.Refusal(why=_NO_RECIPES, final=True)
+            greeting = await _read_first(context, protocol.Greeting)
+            problem = find_greeting_problem(greeting)
+            if problem is not None:
+                self._note_refusal(peer, problem)
+                return make_refusal(greeting, problem)
             joining = await _read_first(context, Joining, Preparing)
             if isinstance(joining, Preparing):
                 return await self._preparations.serve(peer.name, joining, context)
@@ -323,26 +308,33 @@ class Connections:
                 return Rejected(why=problem[:500], hint=_SAME_SETUP, is_final=True)
             if _is_contested(peer, joining.hello):
                 return Rejected(why=f"another process is training with this invitation; {_REPLICAS}", is_final=False)
-            return await self._stay_connected(peer, joining, revision, context)
+            return await self._stay_connected(peer, joining, context)
         except MalformedMessage as error:
             self.count_violation(peer, error.problem)
             return Rejected(why=f"it has sent {error.problem}"[:500], is_final=self._is_excluded(peer))
 
-    async def _enrol(self, pem: bytes, context: Any) -> MessageHeader:
+    async def _serve_unlisted(self, pem: bytes, context: Any, why: str) -> MessageHeader:
+        """Answer a certificate that is no client's; `why` is its refusal, unless a shared secret gives it a place."""
+        is_secret = find_secret(self._identity.registry, pem) is not None
+        is_stranger = not is_secret and not is_unlisted_member(self._identity.registry, pem)
+        if is_stranger:
+            self._log(Problem(f"a connection was rejected: {why}"))
         try:
-            if await _read_revision(context) is None:
-                return protocol.Refusal(why=_NO_RECIPES, final=True)
-            return await self._enroller.enrol(pem, await _read_first(context, Enrolment))
+            greeting = await _read_first(context, protocol.Greeting)
+            if is_stranger:
+                return make_refusal(greeting, why)
+            problem = find_greeting_problem(greeting)
+            if problem is not None:
+                self._enroller.log_refusal(f"a worker with a shared secret was refused: {escape_line(problem)}")
+                return make_refusal(greeting, problem)
+            if is_secret:
+                return await self._enroller.enrol(pem, await _read_first(context, Enrolment))
+            return await self._restore(pem, await _read_first(context, Joining), why)
         except MalformedMessage as error:
             return Rejected(why=f"it has sent {error.problem}"[:500], is_final=True)
 
-    async def _restore(self, pem: bytes, context: Any, why: str) -> MessageHeader:
+    async def _restore(self, pem: bytes, joining: Joining, why: str) -> MessageHeader:
         """Give a place to a running member of this run; `why` is the refusal for one that can't change its number."""
-        try:
-            await _read_first(context, protocol.Hello)
-            joining = await _read_first(context, Joining)
-        except MalformedMessage as error:
-            return Rejected(why=f"it has sent {error.problem}"[:500], is_final=True)
         if joining.number is None:
             return Rejected(why=why[:500], is_final=True)
         rejected = self._run.judge(joining.run, joining.hello.training, joining.hello.patience)
@@ -383,9 +375,7 @@ class Connections:
         self.setup = setup
         return None
 
-    async def _stay_connected(
-        self, peer: Peer, joining: Joining, revision: Revision, context: Any
-    ) -> MessageHeader | None:
+    async def _stay_connected(self, peer: Peer, joining: Joining, context: Any) -> MessageHeader | None:
         """Continue the worker's session on this stream if that is possible, and otherwise begin a new one."""
         connection = peer.connection
         if connection is not None and connection.session.number == joining.session:
@@ -394,11 +384,11 @@ class Connections:
             async with connection.lock:
                 if not connection.closed.done() and connection.session.resume(joining.position):
                     return await self._carry(connection, connection.session.reader.position, context)
-        connection = self._open(peer, joining, revision)
+        connection = self._open(peer, joining)
         async with connection.lock:
             return await self._carry(connection, None, context)
 
-    def _open(self, peer: Peer, joining: Joining, revision: Revision) -> Connection:
+    def _open(self, peer: Peer, joining: Joining) -> Connection:
         hello = joining.hello
         if peer.connection is not None:
             why = "another process has connected with the same certificate"
@@ -407,8 +397,7 @@ class Connections:
             peer.connection.close(Rejected(why=why, hint=_REPLICAS, is_final=True))
         own = Setup.model_validate(joining.setup)
         self.setup = (self.setup or own).complete(own)
-        heartbeat = TIMEOUTS.keepalive if revision.has_sessions else None
-        session = Session(secrets.randbits(52) + 1, self.setup.count_packet_bytes(), heartbeat, revision)
+        session = Session(secrets.randbits(52) + 1, self.setup.count_packet_bytes(), TIMEOUTS.keepalive)
         difference = self.setup.describe_tolerated(own)
         connection = Connection(peer, self.setup, session, hello.process, self._run.make_claim(joining.run), difference)
         connection.closed.add_done_callback(lambda _: self._note_end(connection))
@@ -422,8 +411,6 @@ class Connections:
     def _note_end(self, connection: Connection) -> None:
         if connection.peer.connection is connection:
             connection.peer.connection = None
-            if connection.peer.is_refused:
-                self._log(Problem(f"`{connection.peer.name}` was refused: {connection.peer.problem}"))
         self._add_event(connection, None)
 
     async def _carry(self, connection: Connection, position: Position | None, context: Any) -> MessageHeader | None:
@@ -468,7 +455,7 @@ class Connections:
             message, content = unframe(data, (Head, Piece, Alive))
             arrival = connection.session.read(message, content)
             if arrival is not None:
-                self._add_event(connection, connection.session.revision.complete(arrival))
+                self._add_event(connection, arrival)
             elif isinstance(message, Head):
                 self._add_event(connection, connection.session.reader.header)
             del arrival  # it may be as large as the model
@@ -492,7 +479,7 @@ class _Writer:
         self._lock = asyncio.Lock()
 
     async def run(self, first: MessageHeader) -> None:
-        await self._write(self._connection.session.revision.frame(first))
+        await self._write(frame(first))
         await self._connection.session.write(self._write, self._count)
 
     async def stop(self, task: asyncio.Task[None]) -> None:
@@ -533,17 +520,3 @@ async def _read_first(context: Any, *kinds: type[Any]) -> Any:
     if data is grpc.aio.EOF:
         raise TimeoutError
     return unframe(data, kinds)[0]
-
-
-async def _read_revision(context: Any) -> Revision | None:
-    """Read a client's greeting; see `find_revision`."""
-    greeting = await _read_first(context, protocol.Hello)
-    return find_revision(greeting.configuration)
-
-
-async def _refuse_stranger(context: Any, why: str) -> MessageHeader:
-    """Return the refusal of a certificate, in the form that its client reads."""
-    with suppress(MalformedMessage):
-        if await _read_revision(context) is not None:
-            return Rejected(why=why[:500], is_final=True)
-    return protocol.Refusal(why=why, final=True)

@@ -79,7 +79,6 @@ class GuardedServer(Server):
         self._has_dismissed_auditor = False
         self._last_means = self._open_last_means()
         self._has_last_means = False
-        self._validated: set[int] = set()  # workers whose loops have ended right after a pooled validation
         super().__init__(method, observer, now, training, saved)
 
     def _send(self, worker: int, packet: Packet) -> None:
@@ -126,9 +125,6 @@ class GuardedServer(Server):
         elif worker in self._present:
             if isinstance(header, Update):
                 self._unmasking.upload_seconds.append(arrival.seconds)
-                self._validated.discard(worker)
-                if header.has_ended and header.follows_validation is not False:  # a worker of 0.8 does not say
-                    self._validated.add(worker)
                 if self._has_ended_with_masks:
                     for name in sorted(each for each in tensors if each.startswith(LOGGED)):
                         self._means.add(worker, name, tensors)
@@ -271,7 +267,7 @@ class GuardedServer(Server):
         self.record.early_end = ""
         if self._rule.is_ending:
             return
-        text = describe_early_end(self._settings, self.record, step, self._members, self._present, self._validated)
+        text = describe_early_end(self._settings, self.record, step, self._members, self._present)
         self.record.early_end = text
         text = text or describe_cut_loops(self._settings, self._present.values())
         if not text:

@@ -34,7 +34,7 @@ from quorate.loops._federation.trust_settings import describe_protections
 from quorate.loops._federation.wire import TIMEOUTS, Rejected, Released
 from quorate.loops._parties.metrics import describe_means
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.programs._rounds.messages import Arrival, Header, Hello, InvalidMessage, Packet, Term, Update
+from quorate.programs._rounds.messages import Arrival, Header, Hello, InvalidMessage, Packet, Update
 from quorate.programs._rounds.record import ProblemKind, Record, Summary
 from quorate.programs._rounds.server import Server
 from quorate.programs._status import describe_work
@@ -48,10 +48,6 @@ _FORGOTTEN = (
     " so are later revocations: repeat each `quorate federation revoke`"
 )
 _COUNTS_ANEW = "this server continues a lost run; the curves, the time, the traffic and the workers' steps begin here"
-_CANNOT_SHARE = (
-    "runs quorate {release}, which can't share gradients, so with such different data the model may end far worse;"
-    " upgrade that worker, and start it again"
-)
 _HEALTHY_ROUNDS = 100  # after which a fault is only in the list of events
 _NEEDS_KERNELS = 1 << 23  # parameters
 _SMALL = 1 << 21  # bytes of a model whose rounds take less time than the calls of a thread
@@ -78,8 +74,7 @@ class Rounds:
         self._setup: Setup | None = None
         self._joined: dict[int, Connection] = {}
         self._auditor = 0  # its number among them, which no worker has before
-        self._uncorrected: set[int] = set()  # processes that `_name_uncorrected_workers` has named
-        self._short_loops: set[int] = set()  # those that `_note_short_loop` has named
+        self._short_loops: set[int] = set()  # processes that `_note_short_loop` has named
         self._left: dict[int, float] = {}
         self._names: dict[int, str] = {}
         self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
@@ -201,22 +196,11 @@ class Rounds:
         if self._server is not None:
             for worker, packet in self._advance(self._server, now):
                 self._actions.append(partial(self._joined[worker].send, packet))
-            self._name_uncorrected_workers(self._server)
             for worker in self._server.list_released() & self._joined.keys():
                 self._actions.append(partial(self._joined[worker].close, Released()))
         if self.saved is not None:  # no further round may come
             self._writer.store_if_due(self.saved, self._method.streams)
         self.progress.write_if_due()
-
-    def _name_uncorrected_workers(self, server: Server) -> None:
-        """Say once of each process that it keeps the others from sharing their gradients."""
-        if not (server.has_model and server.record.pace.skew):
-            return
-        for worker, connection in self._joined.items():
-            revision = connection.session.revision
-            if not revision.reads(Term) and connection.process not in self._uncorrected:
-                self._uncorrected.add(connection.process)
-                self.note_problem(worker, "differs", _CANNOT_SHARE.format(release=revision.release))
 
     def _advance(self, server: Server, now: float) -> list[tuple[int, Packet]]:
         """Let the server do what is due, and tell it how long its rounds take, unless they take next to no time."""

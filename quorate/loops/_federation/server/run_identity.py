@@ -35,7 +35,7 @@ _NAMED = ":named"
 
 
 class _Folder(BaseModel):
-    """A run folder; `trainings` are the random numbers of its models, which a server of 0.7 has not listed."""
+    """A run folder; `trainings` are the random numbers of its models, which a file of 0.7 lacks."""
 
     path: str
     has_ended: bool = False
@@ -96,14 +96,8 @@ class RunIdentity:
             timeout: The seconds for which the worker waits for a server; 0 if they are unknown.
             has_successor: Whether a new process is connected with its invitation.
         """
-        if training and training == self._training:
+        if claim is None or (training and training == self._training):
             return None
-        if claim is None and not training:
-            return None
-        if claim is None:
-            claim = self._find_claim(training)
-        if claim is None:
-            return self._judge_unknown()
         folder_id = claim.folder.removesuffix(_NAMED)
         if folder_id == self.claim.folder:
             return None
@@ -136,7 +130,7 @@ class RunIdentity:
         folders = self._served.folders
         earlier = {key for key, each in folders.items() if each.path == self._path}
         for key in sorted(earlier | self._own):
-            folders.setdefault(key, _Folder(path=self._path, trainings=[])).has_ended = True
+            folders.setdefault(key, _Folder(path=self._path)).has_ended = True
         self._write()
 
     def _adopt_unless_early(self, folder_id: str, name: str, timeout: float) -> Rejected | None:
@@ -156,21 +150,6 @@ class RunIdentity:
         """Return the id of the last folder that has had a model."""
         folders = reversed(self._served.folders.items())
         return next((key for key, each in folders if training in (each.trainings or ())), None)
-
-    def _find_claim(self, training: int) -> RunClaim | None:
-        """Return the claim of a worker that has got none, since it or its server is of 0.6."""
-        folder_id = self._find_folder(training)
-        if folder_id is None:
-            return None
-        return RunClaim(name=os.path.basename(self._served.folders[folder_id].path), folder=folder_id)
-
-    def _judge_unknown(self) -> Rejected | None:
-        """Judge a worker without a claim, whose model is in no folder's list."""
-        unlisted = [each for each in self._served.folders.values() if each.trainings is None]
-        if any(each.has_ended or (self._training and self._is_elsewhere(each)) for each in unlisted):
-            why = "it may belong to an earlier run, which its version of quorate can't tell"
-            return Rejected(why=why, hint=_NEW_PROCESS, is_final=True)
-        return None
 
     def _is_elsewhere(self, folder: _Folder) -> bool:
         return folder.path != self._path and os.path.exists(Path(folder.path, "run.json"))

@@ -41,7 +41,6 @@ def _make_hello(
         crc=messages.compute_crc(model),
         generators=draws.describe_generators(),
         samplers=draws.describe_samplers(seeds),
-        inherits=True,
         can_share=can_share,
         patience=min(patience, 1e9),
         withholds_metrics=has_noise,

@@ -21,7 +21,7 @@ from quorate.core.version import VERSION
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import ServerUnreachable, read_message
-from quorate.loops._federation.revisions import NEWEST, REVISIONS, MissingFeature, Revision
+from quorate.loops._federation.greeting import make_greeting, raise_if_refused
 from quorate.loops._federation.session import Session
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.spool import Spool
@@ -53,10 +53,6 @@ _CLOSING = 10.0  # seconds for the thread to end
 _FIRST_NOTICE = 10.0  # seconds until a worker says that it waits for the run to begin
 _REMINDER = 60.0
 _TICK = 0.5  # seconds between two checks for a silent server
-
-
-class _RefusedGreeting(Exception):
-    """The server does not speak the revision of a greeting; the argument is its reason."""
 
 
 class Responder(Protocol):
@@ -116,7 +112,6 @@ class GrpcLink(ReconnectingClient[None]):
         self._line: _Line | None = None
         self._silence = 0.0  # the seconds since the server's last frame
         self._is_released = False
-        self._revision = NEWEST  # of the last greeting
         self._unreadable = 0  # messages of the server
         self._idling = _Idling(on_idle, min(_IDLE, timeout / 4))
         self._responder = responder
@@ -142,11 +137,6 @@ class GrpcLink(ReconnectingClient[None]):
     def now(self) -> float:
         """Return the time in seconds."""
         return time.monotonic()
-
-    @property
-    def revision(self) -> Revision:
-        """That of the connection on which `send` sends."""
-        return self._revision if self._welcomed is None else self._welcomed.session.revision
 
     def wait_for_identity(self) -> ClientIdentity:
         """Return this worker's identity, for which a shared secret needs the server."""
@@ -177,7 +167,6 @@ class GrpcLink(ReconnectingClient[None]):
         self._is_leaving |= isinstance(packet.header, Farewell)
         line = self._newest if isinstance(packet.header, Upload) or self._hello.auditor else self._welcomed
         if line is not None and self._loop is not None:
-            packet = line.session.revision.reduce(packet)
             with suppress(RuntimeError):  # the link has failed, which the next `receive` reports
                 self._loop.call_soon_threadsafe(line.session.put, packet)
 
@@ -233,11 +222,9 @@ class GrpcLink(ReconnectingClient[None]):
     @asynccontextmanager
     async def _open_stream(self, address: str, request: MessageHeader) -> AsyncIterator[Any]:
         options = [*channel_options(self._settings), *_choose_window(address)]
-        greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=self._revision.configuration, facts={})
-        request_frame = self._revision.frame(request)
         with open_relayed_stream(self._identity, address, options, f"/{protocol.SERVICE}/{protocol.METHOD}") as call:
-            await call.write(frame(greeting))
-            await call.write(request_frame)
+            await call.write(frame(make_greeting()))
+            await call.write(frame(request))
             self._silence = 0.0
             async with asyncio.timeout(None) as limit:
                 watching = asyncio.create_task(self._watch(limit))
@@ -256,8 +243,6 @@ class GrpcLink(ReconnectingClient[None]):
     def _find_patience(self) -> float:
         if self._line is None or not self.is_connected:
             return 2 * self._settings.stall  # which covers the start of a process on a busy machine
-        if not self._revision.has_sessions:  # such a server sends no heartbeats, so only gRPC notices a break
-            return inf
         return self._line.session.patience + self._settings.keepalive
 
     async def _enrol(self, address: str) -> None:
@@ -279,28 +264,11 @@ class GrpcLink(ReconnectingClient[None]):
             self._changed.notify_all()
 
     async def _connect(self, address: str) -> None:
-        """Try the revisions in turn. Each connection begins with the newest, since the server may be upgraded."""
-        why = ""
-        for revision in REVISIONS:
-            self._revision = revision
-            try:
-                revision.find_excluded(self._setup)  # before a shared secret takes a place
-                return await self._join(address)
-            except _RefusedGreeting as refusal:
-                why = str(refusal)
-            except MissingFeature as error:
-                raise self._make_refusal(f"quorate {revision.release} does not support {error.feature}") from None
-            except MalformedMessage as error:
-                self._count_unreadable(error)
-                raise
-        raise self._make_refusal(why)
-
-    def _make_refusal(self, why: str) -> RunError:
-        return RunError(
-            f"the server refuses `{self._identity.name}`; it runs an older quorate, or serves a recipe ({why})",
-            "install this version of quorate there, and start `quorate federation serve` without a recipe;"
-            " it continues the older one's run",
-        )
+        try:
+            await self._join(address)
+        except MalformedMessage as error:
+            self._count_unreadable(error)
+            raise
 
     def _count_unreadable(self, error: MalformedMessage) -> None:
         """Give up a server that keeps sending what this worker can't read; each connection would reset `timeout`."""
@@ -329,8 +297,7 @@ class GrpcLink(ReconnectingClient[None]):
         if self._responder is not None:
             hello = self._responder.introduce(hello, to_worker(self._identity.number))
         number = self._identity.number if self._is_shared else None
-        setup = self._setup.model_dump(mode="json", exclude=self._revision.find_excluded(self._setup))
-        joining = Joining(setup=setup, hello=hello, run=self.claim, number=number)
+        joining = Joining(setup=self._setup.model_dump(mode="json"), hello=hello, run=self.claim, number=number)
         if self._line is None:
             return joining
         session = self._line.session
@@ -344,21 +311,14 @@ class GrpcLink(ReconnectingClient[None]):
         text = f"connected to federation `{admitted.federation}` as `{self._identity.name}`"
         if admitted.position is None:
             most_bytes = self._setup.count_packet_bytes()
-            session = Session(admitted.session, most_bytes, self._settings.keepalive, self._revision, self._spool)
+            session = Session(admitted.session, most_bytes, self._settings.keepalive, self._spool)
             self._line = _Line(session, to_worker(self._identity.number))
-            if admitted.run is not None:
-                text += f", for the run `{escape_line(admitted.run.name)}`"
+            text += f", for the run `{escape_line(admitted.run.name)}`"
         elif self._line is None or not self._line.session.resume(admitted.position):
             self._line = None
             raise ServerUnreachable("its last session can't be continued")
         elif done := self._line.session.reader.position.bytes or admitted.position.bytes:
             text += f"; a transfer continues after {done / 1e6:.1f} MB"
-        if self._revision != NEWEST:
-            text += f"; the server runs quorate {self._revision.release}"
-        if not self._revision.has_sessions:
-            text += ". It does not record what is logged after the last step"
-        if self._setup.settings.program == "auto" and not self._revision.notices_skew:
-            text += ". Its `auto` does not notice if the workers' data differ, and may then lose accuracy"
         self._log(text)
         return self._line
 
@@ -370,7 +330,6 @@ class GrpcLink(ReconnectingClient[None]):
         except (ServerUnreachable, grpc.RpcError):
             if not self._is_leaving:
                 raise
-            self._is_released = not self._revision.has_sessions  # such a server answers by ending the stream
         finally:
             self.is_connected = False
             self._last_contact = time.monotonic()
@@ -390,7 +349,7 @@ class GrpcLink(ReconnectingClient[None]):
             if isinstance(header, Question) and self._responder is not None:
                 self._silence = -inf  # nothing is read meanwhile
                 reply = await asyncio.to_thread(self._responder.answer, header, arrival.packet.tensors)
-                line.session.put(self._revision.reduce(reply))
+                line.session.put(reply)
                 self._silence = 0.0
                 continue
             if isinstance(header, State):
@@ -408,13 +367,7 @@ class GrpcLink(ReconnectingClient[None]):
             self.claim = self.claim and self.claim.model_copy(update={"is_stopped": True})
             self._log("an operator has stopped the run; this worker waits for `quorate resume`, and joins no other run")
             raise ServerUnreachable("an operator has stopped it")
-        if isinstance(message, Rejected) and message.is_final:
-            why = escape_line(message.why)
-            raise RunError(f"the server refuses `{self._identity.name}`: {why}", escape_line(message.hint) or None)
-        if isinstance(message, protocol.Refusal) and message.final:
-            raise _RefusedGreeting(escape_line(message.why))
-        if isinstance(message, Rejected | protocol.Refusal):
-            raise ServerUnreachable(escape_line(message.why))
+        raise_if_refused(message, self._identity.name)
         return message, content
 
     def _was_welcomed(self) -> bool:

@@ -22,7 +22,7 @@ from quorate.programs._rounds.messages import Cursor, Schedule, StepPieces
 from quorate.training._division import Pieces
 from quorate.training._rate_tolerance import find_memory
 
-_EARLIER_RELEASE = "the server or a worker has a release before 0.8, or no `split_work`; update them"
+_OTHER_WORKER = "another worker has no `split_work`, or another kind of optimizer; run the same script on all"
 
 
 class RunRates:
@@ -169,7 +169,7 @@ class RunRates:
             return
         self._follow_division()
         if self._is_denied_gain():
-            run.warn(self._trials.explain_no_gain(_EARLIER_RELEASE))
+            run.warn(self._trials.explain_no_gain(_OTHER_WORKER))
         offer = run.state.cursor
         if offer is not None and offer.share != self._share.cursor.share:
             self._share.cursor = offer

@@ -156,7 +156,6 @@ class ServerTransport:
         if team.is_first:
             protections = self._protections.start(invitation, samplers, stack)
             link, model = run.connect(invitation, seeds, self._timeout, self._protections, stack)
-            self._party.validator.reads_tallies = lambda: link.revision.reads_tallies
             identity = link.wait_for_identity()
             if self.party.own is not None:
                 self._record = PartyRecord(invitation, run.settings, self._party, lambda: link.claim)
@@ -205,7 +204,7 @@ class ServerTransport:
             "first_batch": self._first_batch_checksum,
             "samples": self.samples if self.party.own is None else self.party.own.rows,
             "passes": self.leaving.passes,
-            "follows_validation": self._party.validator.has_just_pooled if self.processes.has_left else None,
+            "follows_validation": self.processes.has_left and self._party.validator.has_just_pooled,
             "entry_seconds": self._gpu.entry_seconds,
             "lacks_room": self.may_average and self.party.own is None and not self._has_room_for_sharing(),
         }

@@ -39,7 +39,6 @@ def test_each_name_has_its_own_mean_once():
     assert server.open() == {}
     server.add({1: 1, 2: 2, 3: 9})
     server.add({1: 0, 2: 0.25, 3: 0.5}, "skew")
-    server.add({1: [1, 0], 2: [2, 6], 3: [3, 9]}, "squares.16")  # which only workers of 0.7 send
     assert server.means.list_logged() == {"loss"}
     assert server.open() == {"~loss": [4], "skew": [0.25]}
     assert [subject for subject, _ in server.unmasking.asked] == [b"~loss", b"skew"]

@@ -15,7 +15,6 @@ import quorate
 from quorate.core.errors import QuorateWarning
 from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.adder import Adder
-from quorate.loops._federation.revisions import REVISIONS
 from quorate.loops._step import batch_weights
 from quorate.programs._rounds.messages import Term
 from tests.loops.parties import joined
@@ -89,17 +88,6 @@ def test_a_step_with_only_padding_has_no_gradient(world, masks, monkeypatch):
     case = CASES["padded texts"]
     start(world, case, secure_aggregation=masks)
     torch.testing.assert_close(world.run()[0], train_joined(case))
-
-
-@MASKS
-def test_with_a_party_of_0_8_all_count_by_their_rows_and_are_told(world, masks):
-    case = Case("texts", steps=1)
-    machines = start(world, case, secure_aggregation=masks, codec=None)
-    machines[1].tamper = next(each for each in REVISIONS if each.release == "0.8").reduce
-    with pytest.warns(QuorateWarning, match="rows alone.*a party has quorate 0.8"):
-        gradients = world.run()[0]
-    rows = torch.tensor([case.batches]) / sum(case.batches)
-    assert measure_error(gradients, rows @ find_first_gradients(case)) < 0.05
 
 
 @pytest.mark.integration

@@ -13,7 +13,6 @@ import torch
 from safetensors.torch import load_file
 
 import quorate
-from quorate.loops._federation.revisions import REVISIONS
 from quorate.loops._parties import tallies
 from quorate.programs._rounds.messages import Total
 from tests.loops.federation.parties.pooled_runs import MASKS, read_warnings, start
@@ -272,14 +271,3 @@ def test_what_a_script_without_split_work_writes_after_a_validation_stays(world)
 
     start(world, validate, loop_over="batches")
     assert all(each[1] > 95 for each in world.run())  # six steps of 0.3 later
-
-
-@MASKS
-def test_a_party_that_speaks_as_in_the_previous_release_gets_the_same_result(world, masks):
-    validating = Validating(world, 3)
-    machines, _ = start(world, validating.validate, masks=masks)
-    (machines[0].revision,) = (each for each in REVISIONS if each.release == "0.8")
-    results = world.run()
-    validating.check_numbers()
-    assert have_all_numbers(validating)
-    assert results[0] == results[1] == results[2]

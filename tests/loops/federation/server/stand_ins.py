@@ -11,7 +11,7 @@ import torch
 
 from quorate.engines.grpc import protocol
 from quorate.loops._federation import wire
-from quorate.loops._federation.revisions import NEWEST
+from quorate.loops._federation.greeting import make_greeting
 from quorate.loops._federation.server.storage import Saved
 from quorate.loops._federation.setup import Settings, Setup
 from quorate.network.frames import frame, unframe
@@ -164,10 +164,10 @@ class Stream:
         await self.send_frames(grpc.aio.EOF)
 
 
-async def connect(connections, name="anna", setup=None, hello=None, configuration=NEWEST.configuration, **fields):
+async def connect(connections, name="anna", setup=None, hello=None, greeting=None, **fields):
     """Open a stream as a worker does; `fields` are those of `Joining`."""
     setup = setup or make_setup()
-    greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=configuration, facts={})
+    greeting = greeting or make_greeting()
     joining = wire.Joining(setup=setup.model_dump(mode="json"), hello=hello or Hello(process=1), **fields)
     stream = Stream(connections, name)
     await stream.send_frames(frame(greeting), frame(joining))

@@ -7,13 +7,14 @@ import asyncio
 import pytest
 import torch
 
+from quorate.core.version import VERSION
 from quorate.engines.grpc import protocol
 from quorate.loops._federation import wire
 from quorate.loops._federation.server import connections, enrolment
 from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.network.frames import frame
 from quorate.network.identity._shared_secrets import Enrolled
-from quorate.programs._rounds.messages import Call, Hello, Pace, Packet, Result, Schedule, Update, Upload
+from quorate.programs._rounds.messages import Call, Hello, Packet, Upload
 from quorate.training._architecture.description import describe_architecture
 from tests.loops.federation.server.stand_ins import (
     AUDITED,
@@ -26,7 +27,7 @@ from tests.loops.federation.server.stand_ins import (
     settle,
 )
 
-OF_0_6 = {"own loop": "2"}
+OF_0_9 = protocol.Hello(protocol=1, configuration={"own loop": "5"}, facts={})
 OTHER_RUN = wire.RunClaim(name="other", folder="gone")
 LARGE = Packet(Upload(), {"parameters": (torch.zeros(1 << 18),)})
 SMALL = Packet(Upload(), {"parameters": (torch.zeros(4),)})
@@ -58,15 +59,14 @@ def make_setup_with(layer):
 
 
 async def test_models_are_compared_with_the_first_one_that_is_described(server):
-    of_0_8 = await connect(server, configuration={"own loop": "4"})
+    server.setup = make_setup()  # as 0.8 has stored it
     first = await connect(server, "ben", make_setup_with(torch.nn.Identity()))
-    assert (of_0_8.admitted.warning, first.admitted.warning) == ("", "")
+    assert first.admitted.warning == ""
     other = await connect(server, "carl", make_setup_with(torch.nn.Tanh()))
     assert other.last.is_final
     assert "the activation tanh before `2`" in other.last.why
     tolerated = await connect(server, "carl", make_setup_with(torch.nn.Dropout(0.5)))
     assert tolerated.admitted.warning.startswith("has the dropout 0.5 before `2`")
-    assert (await connect(server, configuration={"own loop": "4"})).admitted.warning == ""
 
 
 async def test_a_worker_learns_its_run_and_how_its_optimizer_differs(server):
@@ -84,45 +84,32 @@ async def test_a_worker_learns_its_run_and_how_its_optimizer_differs(server):
     ]
 
 
-async def test_a_worker_of_0_6_gets_only_messages_that_it_can_read(server):
-    replaced = await connect(server, configuration=OF_0_6)
-    old = await connect(server, configuration=OF_0_6)
-    new = await connect(server, "ben")
+async def test_an_idle_worker_gets_heartbeats_until_the_server_stops(server):
+    stream = await connect(server)
     server.describe()  # which adds the workers that were never seen
     await asyncio.sleep(6)
     server.announce_stop()
     await settle()
-    assert replaced.last.is_final
-    assert old.served.done()
-    assert old.written == [b'\x1d\x00\x00\x00admitted{"federation":"test"}']
-    assert new.written[1:] == [frame(wire.Alive()), frame(wire.Stopping())]
+    assert stream.written[1:] == [frame(wire.Alive()), frame(wire.Stopping())]
 
 
-async def test_a_worker_of_0_6_is_refused_when_the_run_needs_what_it_lacks(server, lines):
-    old = await connect(server, configuration=OF_0_6)
-    result = Result(version=1, step=1, pace=Pace(period=1, fragments=1, skew=0.5), checksum=0)
-    connection = server.peers[0].connection
-    for each in (result, change(result, schedule=Schedule(clock=3)), result):
-        connection.send(Packet(each))
-        await settle()
-    assert (old.kinds, old.last.is_final, server.describe()[0].state) == (["result"], True, "refused")
-    assert b"skew" not in b"".join(old.written)
-    assert "0.6, which does not support `quorate.split_work`" in old.last.why
-    assert lines == [f"`anna` was refused: {old.last.why}"]
-
-
-@pytest.mark.parametrize(("configuration", "momentum"), [(OF_0_6, 0.9), ({"own loop": "3"}, 1.0)])
-async def test_only_a_worker_that_cannot_state_its_momentum_gets_the_usual_one(server, configuration, momentum):
-    stream = await connect(server, configuration=configuration)
-    await stream.send(Update(sequence=1, version=0, step=1))
-    assert server.events[-1].content.packet.header.momentum == momentum
+@pytest.mark.parametrize("name", ["anna", "secret", "member"])
+async def test_a_worker_of_another_protocol_is_refused_before_it_gets_a_place(server, lines, name, monkeypatch):
+    monkeypatch.setattr(connections, "find_secret", lambda _, pem: {b"secret": "fleet"}.get(pem))
+    monkeypatch.setattr(connections, "is_unlisted_member", lambda *_: True)
+    for _ in range(2):
+        refusal = (await connect(server, name, greeting=OF_0_9, number=0)).last
+        assert refusal.is_final
+        assert f"quorate 0.9 or earlier (protocol 1), but the server runs quorate {VERSION}" in refusal.why
+    assert [each.endswith(refusal.why) for each in lines] == [True]
+    assert (server.setup, list_events(server)) == (None, [])
 
 
 @pytest.mark.parametrize("name", ["anna", "stranger", "secret"])
 async def test_a_refusal_has_the_form_that_its_client_reads(server, name, monkeypatch):
     monkeypatch.setattr(connections, "find_secret", lambda _, pem: {b"secret": "fleet"}.get(pem))
-    of_recipe = await connect(server, name, configuration={"recipe": "hash"})
-    of_loop = await connect(server, name, configuration=OF_0_6, run=OTHER_RUN)
+    of_recipe = await connect(server, name, greeting=protocol.make_hello({}, {"recipe": "hash"}))
+    of_loop = await connect(server, name, run=OTHER_RUN)
     assert isinstance(of_recipe.last, protocol.Refusal)
     assert of_loop.last.is_final
 

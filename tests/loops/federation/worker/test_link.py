@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
-from itertools import takewhile
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -16,15 +15,14 @@ from quorate.engines.grpc import _reconnection, protocol
 from quorate.engines.grpc.connection import ServerUnreachable
 from quorate.engines.processes.coroutines import drive
 from quorate.loops._federation import wire
-from quorate.loops._federation.revisions import REVISIONS
 from quorate.loops._federation.worker import link
 from quorate.network.frames import frame, unframe
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.programs._rounds.messages import Farewell, Hello, Packet, Question, Reply, Schedule, Update, WantsModel
-from tests.loops.federation.server.stand_ins import MASKED, JumpingSelector, make_setup
+from quorate.programs._rounds.messages import Farewell, Hello, Packet, Question, Reply, WantsModel
+from tests.loops.federation.server.stand_ins import JumpingSelector, make_setup
 from tests.loops.federation.worker.stand_ins import make_state
 
-OF_0_6 = protocol.Refusal(why="this server has no recipe", final=True)
+CLAIM = wire.RunClaim(name="run", folder="id")
 ANSWER_SECONDS = 20  # longer than a session may be silent
 
 
@@ -118,15 +116,11 @@ class Server(nullcontext):
     def answer(self, message):
         self.send_frames([frame(message)])
 
-    def refuse_revisions_after(self, release):
-        for _ in takewhile(lambda each: each.release != release, REVISIONS):
-            self.answer(OF_0_6)
-
     def cut(self):
         self.send_frames([None])
 
-    def admit(self, **fields):
-        self.answer(wire.Admitted(federation="test", **fields))
+    def admit(self, run=CLAIM, session=1, **fields):
+        self.answer(wire.Admitted(federation="test", run=run, session=session, **fields))
 
     def enrol(self, number):
         self.answer(wire.Enrolled(number=number, name=f"fleet-{number}", certificate="signed"))
@@ -216,15 +210,14 @@ def test_a_worker_with_its_own_invitation_takes_no_other_identity(server):
     ("passing", "final", "says"),
     [
         (wire.Rejected(why="busy", is_final=False), wire.Rejected(why="full", hint="ask", is_final=True), "ask"),
-        (protocol.Refusal(why="busy", final=False), protocol.Refusal(why="other", final=True), "older quorate"),
+        (protocol.Refusal(why="busy", final=False), protocol.Refusal(why="other", final=True), "serves a recipe"),
     ],
 )
 def test_only_a_final_refusal_ends_the_wait_for_an_identity(server, passing, final, says):
     own = server.connect(is_shared=True)
     server.answer(passing)
     assert len(server.streams) == 2
-    for seconds in range(2, 2 + len(REVISIONS)):  # a refused greeting is repeated in each earlier revision
-        server.loop.call_later(seconds, lambda: server.streams[-1].answers.put_nowait(frame(final)))
+    server.loop.call_later(2, lambda: server.streams[-1].answers.put_nowait(frame(final)))
     with pytest.raises(RunError, match=says):
         own.wait_for_identity()
 
@@ -325,75 +318,6 @@ def test_a_stop_before_the_admission_is_waited_out(server):
     server.answer(wire.Stopping())
     assert "waits for `quorate resume`" in server.lines[0]
     assert (len(server.streams), server.last.run) == (2, None)
-
-
-def test_a_server_of_0_6_gets_its_own_revision_and_need_not_send_heartbeats(server):
-    own = server.connect(inherits=True)
-    server.refuse_revisions_after("0.6")
-    server.admit()
-    server.welcome()
-    own.send(Packet(Update(sequence=1, version=0, step=1, momentum=0.9)))
-    server.wait(70)
-    assert (len(server.streams), "the server runs quorate 0.6" in server.lines[-1]) == (len(REVISIONS), True)
-    sent = b"".join(server.streams[-1].frames)
-    assert b'"own loop":"2"' in sent
-    assert b"alive   {}" in sent
-    assert not [each for each in (b"inherits", b"session", b"optimizers", b"audits", b"0.9") if each in sent]
-    with pytest.raises(RunError, match=r"runs quorate 0\.6, which does not support `quorate\.split_work`"):
-        own.send(Packet(Update(sequence=2, version=0, step=2, schedule=Schedule(clock=2))))
-    server.cut()
-    assert b'"own loop":"5"' in server.streams[-1].frames[0]
-
-
-def test_a_server_of_0_7_gets_its_own_revision_without_the_trials_results(server):
-    own = server.connect()
-    server.refuse_revisions_after("0.7")
-    server.admit()
-    server.welcome()
-    own.send(Packet(Update(sequence=1, version=0, step=1, schedule=Schedule(clock=2), bears_gain=True)))
-    assert "bears_gain" not in server.last.header
-    assert "the server runs quorate 0.7" in server.lines[-1]
-    assert b"max_gain" not in b"".join(server.streams[-1].frames)
-
-
-def test_a_server_of_0_8_gets_no_architecture_and_no_word_on_validations(server):
-    own = server.connect()
-    server.refuse_revisions_after("0.8")
-    server.admit()
-    server.welcome()
-    own.send(Packet(Update(sequence=1, version=0, step=1, follows_validation=True)))
-    assert "follows_validation" not in server.last.header
-    sent = [b"".join(each.frames) for each in server.streams]
-    assert [b"architecture" in each for each in sent] == [True, False]
-
-
-def test_a_server_of_0_7_can_not_limit_the_gain(server):
-    own = server.connect(settings={"max_gain": 2.0})
-    server.refuse_revisions_after("0.7")
-    with pytest.raises(RunError, match=r"0\.7 does not support `max_gain`"):
-        drive(own.receive(None))
-
-
-def test_a_server_of_0_6_answers_a_farewell_by_ending_the_stream(server):
-    own = server.connect()
-    server.refuse_revisions_after("0.6")
-    server.admit()
-    server.welcome()
-    own.send(Packet(Farewell(stays=True)))
-    assert server.last.header == {"kind": "farewell"}
-    server.cut()
-    assert own.wait_for_release(2)
-
-
-@pytest.mark.parametrize(
-    ("given", "feature"), [({"settings": MASKED}, "`secure_aggregation`"), ({"run": "mine"}, "named runs")]
-)
-def test_a_worker_gives_up_no_feature_for_an_older_server(server, given, feature):
-    own = server.connect(**given)
-    server.refuse_revisions_after("0.6")
-    with pytest.raises(RunError, match=f"does not support {feature}"):
-        drive(own.receive(None))
-    assert not any(each.frames for each in server.streams[len(REVISIONS) - 1 :])
 
 
 @pytest.mark.parametrize(

@@ -71,7 +71,7 @@ def test_a_worker_connects_with_its_run_its_timeout_and_the_checksums_of_its_mod
     model = process.rounds.common
     assert (link.invitation.run, link.timeout, process.rounds.worker) == ("mine", 45.0, 2)
     assert (link.hello.checksum, link.hello.crc) == (compute_checksum(model[PARAMETERS]), compute_crc(model))
-    assert all([link.hello.inherits, link.hello.generators, link.hello.samplers, process.signal.is_watched])
+    assert all([link.hello.generators, link.hello.samplers, process.signal.is_watched])
     assert len(link.lines) == process.count_lines("step 0: `anna` has the run's model") == 1
     process.leave()
     assert (link.is_closed, process.rounds.farewells) == (True, [None])
@@ -188,7 +188,7 @@ def test_an_update_describes_the_script(make_process):
         "first_batch": first["first_batch"],
         "samples": 24,
         "passes": 0.0,
-        "follows_validation": None,
+        "follows_validation": False,
         "rate": 2.0,
         "scale": None,
         "cursor": None,
