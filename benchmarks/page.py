@@ -2,7 +2,7 @@
 
 `docs/benchmarks.md` is the summary, and `docs/benchmarks/` has a page for each topic. `support/topics.py` lists each
 page's questions. A benchmark's docstring explains its tables, from "Reading:" to its end. Each figure with a `row` is a
-cell; see `figures.figure`. Stored plots are drawn into `docs/benchmarks/plots/`, which needs the extra `figures`.
+cell; see `figures.figure`. Stored plots are drawn into `docs/benchmarks/plots/`.
 
 The page of workloads is made from the docstrings of their classes: a description, and then lines such as "Steps: 700",
 each of which becomes a column. The files are parsed and not imported, so that the pages need neither PyTorch nor data.

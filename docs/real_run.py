@@ -1,4 +1,4 @@
-"""Draws the plot of "How it works": `python -m docs.real_run`, in a clone, with QUORATE_DATA and the extra `figures`.
+"""Draws the plot of "How it works": `python -m docs.real_run`, in a clone, with QUORATE_DATA.
 
 It trains the benchmarks' workload `vae` in one process, and then in eight, which are connected by loopback.
 """

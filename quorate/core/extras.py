@@ -25,7 +25,6 @@ EXTRAS = {
     "formulaic": "studies",
     "grpc": "federation",
     "lightning": "lightning",
-    "matplotlib": "figures",
     "mlflow": "mlflow",
     "numba": "kernels",
     "onnx": "onnx",

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from quorate.core import units
+from quorate.runs.report.line_chart import draw_lines
 from quorate.runs.report.markup import render
-
-_WIDTH, _HEIGHT = 600, 140  # of the curve
 
 
 def html(document: Mapping[str, Any], command: str) -> str:
@@ -18,12 +17,10 @@ def html(document: Mapping[str, Any], command: str) -> str:
         document: see `quorate.volunteers.credits.status_document`; all names in it are treated as text.
         command: the command with which volunteers join.
     """
-    values = {
-        "training": document,
-        "facts": _summary_facts(document),
-        "curve": _loss_curve(document["loss"]),
-        "count": _format_count,
-    }
+    values: dict[str, Any] = {"training": document, "facts": _summary_facts(document), "count": _format_count}
+    if len(points := document["loss"]) > 1:
+        ends = f"from {points[0][1]:.3g} to {points[-1][1]:.3g}"
+        values |= {"curve": draw_lines({"training loss": points}, "update", ends, size=(700, 160)), "ends": ends}
     return render("volunteers/templates/page.html", title=f"{document['name']}: volunteers", command=command, **values)
 
 
@@ -43,16 +40,3 @@ def _summary_facts(document: Mapping[str, Any]) -> dict[str, str]:
 def _format_count(samples: float) -> str:
     """Format a sample count with thousands separators, or in scientific notation from 1e13 on."""
     return f"{samples:,.0f}" if samples < 1e13 else f"{samples:.1e}"
-
-
-def _loss_curve(points: Sequence[Sequence[float]]) -> dict[str, Any] | None:
-    """Return the training loss by round in SVG coordinates; None if there are too few points for a line."""
-    if len(points) < 2:
-        return None
-    rounds, losses = zip(*points, strict=True)
-    low, span, first = min(losses), max(losses) - min(losses) or 1.0, rounds[0]
-    placed = " ".join(
-        f"{(at - first) / (rounds[-1] - first or 1) * _WIDTH:.1f},{(1 - (loss - low) / span) * (_HEIGHT - 4) + 2:.1f}"
-        for at, loss in points
-    )
-    return {"box": f"0 0 {_WIDTH} {_HEIGHT}", "points": placed, "ends": f"from {losses[0]:.3g} to {losses[-1]:.3g}"}

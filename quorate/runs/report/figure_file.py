@@ -17,7 +17,6 @@ from typing import Any
 from markupsafe import Markup
 
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, suggestion
-from quorate.core.extras import require
 from quorate.runs.report.figures import COLOURS, COSTS, metric_curve
 from quorate.runs.report.lines import LABELS, band, spread_labels
 from quorate.runs.report.run_record import RunRecord, load, name_methods
@@ -33,14 +32,13 @@ AXES = {cost.title.split()[0]: cost for cost in COSTS}
 
 
 def require_format(path: Path) -> None:
-    """Reject a path that ends neither in .svg nor in .pdf, and check that matplotlib is installed.
+    """Reject a path that ends neither in .svg nor in .pdf.
 
     Raises:
-        RecipeError: with the supported formats, or how to install matplotlib.
+        RecipeError: with the supported formats.
     """
     if path.suffix not in _FORMATS:
         raise RecipeError(f"a figure can't be written to `{path}`", f"`{path.with_suffix('.pdf')}`, or .svg")
-    require("figures for papers", "matplotlib")
 
 
 def write(folders: Sequence[Path], to: Path, measure: str | None = None, against: str = "steps") -> Path:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import math
 import re
 import time
 from collections.abc import Sequence
@@ -16,12 +15,12 @@ from markupsafe import Markup, escape
 
 from quorate.core.log import Problem
 from quorate.runs.federation.live_table import format_duration
+from quorate.runs.report.line_chart import draw_lines
 from quorate.runs.report.markup import environment, render
 
 _FOLDER = Path(__file__).with_name("templates")
 _CODE = re.compile("`([^`]+)`")
 _LONGEST = 600  # letters of a text from elsewhere
-_WIDTH, _HEIGHT, _LEFT, _BELOW = 600, 190, 72, 24  # of a chart, and of the room for its numbers
 _STYLE, _SCRIPT = (Markup((_FOLDER / name).read_text(encoding="utf-8")) for name in ("page.css", "page.js"))
 
 
@@ -93,28 +92,8 @@ def chart(points: Sequence[tuple[float, float]], name: str, unit: str = "round")
         points: (round, value) pairs.
         unit: the word for a round.
     """
-    values, last = [value for _, value in points], points[-1][0]
-    low, high = min(values), max(values)
-    is_share = name == "accuracy" and 0 <= low <= high <= 1  # a script may log percent
-    if is_share:  # in steps of 10 %, so that noise looks small
-        low, high = math.floor(10 * low) / 10, math.ceil(10 * high) / 10
-    span, top, height = high - low, 10, _HEIGHT - _BELOW - 20
-
-    def y_coordinate(value: float) -> float:
-        return top + (high - value) / span * height if span else top + height / 2
-
-    def format_value(value: float) -> str:
-        return f"{value:.1%}" if is_share else f"{value:.3g}"
-
-    return render_template(
-        "chart.html",
-        placed=[(_LEFT + at / (last or 1) * (_WIDTH - _LEFT - 6), y_coordinate(value)) for at, value in points],
-        marks=[(y_coordinate(value), format_value(value)) for value in ({low, high} if span else {low})],
-        name=name,
-        unit=unit,
-        ends=[(points[place][0], format_value(values[place])) for place in (0, -1)],
-        last=last,
-        width=_WIDTH,
-        height=_HEIGHT,
-        left=_LEFT,
-    )
+    is_share = name == "accuracy" and all(0 <= value <= 1 for _, value in points)  # a script may log percent
+    form = ".1%" if is_share else ".3g"
+    first, last = (f"{value:{form}} after {unit} {at}" for at, value in (points[0], points[-1]))
+    svg = draw_lines({name: points}, unit, f"{first}, {last}", percent=is_share)
+    return Markup("<figure>{}<figcaption>{}: {}</figcaption></figure>").format(svg, name, last)

@@ -21,7 +21,6 @@ def test_runs_that_differ_in_their_seeds_are_one_method(runs, tmp_path):
 
 @pytest.mark.integration
 def test_a_figure_is_text_with_a_title_and_a_description(runs, tmp_path):
-    pytest.importorskip("matplotlib", reason="needs `pip install -e '.[figures]'`")
     text = figure_file.write(runs, tmp_path / "a.svg").read_text()
     assert "<title>accuracy by steps</title><desc>A line for each method" in text
     assert ">accuracy</text>" in text
@@ -31,7 +30,6 @@ def test_a_figure_is_text_with_a_title_and_a_description(runs, tmp_path):
 def test_an_unknown_format_measure_or_axis_is_refused(runs, tmp_path):
     with pytest.raises(RecipeError, match=r"a\.pdf`, or \.svg"):
         figure_file.write(runs, tmp_path / "a.png")
-    pytest.importorskip("matplotlib", reason="needs `pip install -e '.[figures]'`")
     with pytest.raises(RecipeError, match="did you mean `accuracy`"):
         figure_file.write(runs, tmp_path / "a.pdf", "acuracy")
     with pytest.raises(RecipeError, match="`time` is not a known axis"):
@@ -40,7 +38,6 @@ def test_an_unknown_format_measure_or_axis_is_refused(runs, tmp_path):
 
 @pytest.mark.integration
 def test_the_description_has_the_drawn_measure_and_a_missing_line_is_named(runs, tmp_path):
-    pytest.importorskip("matplotlib", reason="needs `pip install -e '.[figures]'`")
     empty = write_run(tmp_path / "empty", steps=30)
     (empty / "metrics.jsonl").write_text("")
     with pytest.warns(QuorateWarning, match="no line for `steps=30`"):

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+import re
+from math import inf, nan
 from xml.etree import ElementTree
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from quorate.runs.report.sketch import sketch
+from tests.runs.report.charts import list_texts, read_lines
 
-VALUES = st.none() | st.floats(allow_nan=True, allow_infinity=True) | st.text(max_size=3)
+
+def test_a_metric_without_two_numbers_has_no_chart():
+    lines = [{"step": step, "accuracy": value} for step, value in enumerate((None, "a", nan, inf, 0.5))]
+    root = ElementTree.fromstring(sketch(["<b>run & co</b>"], lines))
+    assert "".join(root.itertext()).strip() == "<b>run & co</b>"
+    assert root.find(".//{*}svg") is None
 
 
 @pytest.mark.integration
-@given(st.lists(st.fixed_dictionaries({"step": st.integers(1, 99), "accuracy": VALUES, "test_loss": VALUES})))
-def test_any_metrics_give_markup(lines):
-    ElementTree.fromstring(f"<div>{sketch(['<b>run & co</b>'], lines)}</div>")
-
-
 def test_a_curve_has_a_point_for_each_evaluation():
     lines = [{"step": 10, "accuracy": 0.5}, {"step": 20}, {"step": 30, "accuracy": 0.9}]
-    root = ElementTree.fromstring(f"<div>{sketch(['a'], lines)}</div>")
-    curves = root.findall(".//{http://www.w3.org/2000/svg}polyline")
-    assert [len(curve.get("points", "").split()) for curve in curves] == [2]
+    (svg,) = re.findall("<svg.*?</svg>", sketch(["a"], lines, "rounds"), re.DOTALL)
+    assert {"accuracy", "rounds"} <= set(list_texts(svg))
+    assert read_lines(svg, "#3b8fd9", 0)[0] == pytest.approx([10, 30])
+    assert read_lines(svg, "#3b8fd9", 1)[0] == pytest.approx([0.5, 0.9])

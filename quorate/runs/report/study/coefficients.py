@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 from itertools import groupby
 
-from quorate.runs.report.study.drawing import build_linear_axis, build_ratio_axis
-from quorate.runs.report.study.forest import Forest, ForestRow, join_interval, list_ends
+from quorate.runs.report.study.forest import Forest, ForestRow, join_interval
 from quorate.runs.report.study.numbers import format_amount, format_p, format_ratio
 from quorate.statistics.results import Coefficient, Estimate, Regression, Study
 
@@ -31,8 +30,8 @@ def build_forest(study: Study, regression: Regression) -> Forest:
     interval = "CI" if _has_tests(regression) else "interval"
     heads, title = ("Predictor", f"{effect} (95% {interval})", "p"), f"{effect}s"
     if is_ratio:
-        return Forest(title, heads, rows, build_ratio_axis(list_ends(rows)), f"{effect} (logarithmic scale)", 1.0)
-    return Forest(title, heads, rows, build_linear_axis([0.0, *list_ends(rows)]), effect, 0.0)
+        return Forest(title, heads, rows, f"{effect} (logarithmic scale)", 1.0, "ratio")
+    return Forest(title, heads, rows, effect, 0.0)
 
 
 def describe_effects(study: Study, regression: Regression) -> str:

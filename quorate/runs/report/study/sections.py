@@ -50,16 +50,16 @@ def render_sections(record: RunRecord) -> StudySections | None:
     study = load_study(record.folder)
     if study is None:
         return None
-    validations, survival = sort_validations(study), curves.draw_survival(study)
+    validations = sort_validations(study)
     values: dict[str, Any] = {
         "warnings": summary.list_warnings(study, record.facts.get("data_warnings")),
         "findings": summary.list_findings(study),
         "notes": [summary.as_sentence(each) for each in study.notes],
         "selection": _details.build_selection(study),
         "details": _details.build_sections(study),
-        "survival": survival,
+        "survival": curves.draw_survival(study),
         "survival_tables": curves.build_survival_tables(study),
-        "survival_notes": curves.list_survival_notes(study, survival),
+        "survival_notes": curves.list_survival_notes(study),
         "overview": validation.build_overview(study),
         "thresholds": validation.describe_thresholds(study),
         "validations": [validation.build_section(study, each) for each in validations],

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from quorate.core.units import NOTHING, count
 from quorate.runs.report.study.curves import draw_calibration, draw_roc
-from quorate.runs.report.study.drawing import Drawing, build_linear_axis
-from quorate.runs.report.study.forest import Forest, ForestRow, join_interval, list_ends
+from quorate.runs.report.study.drawing import Drawing
+from quorate.runs.report.study.forest import Forest, ForestRow, join_interval
 from quorate.runs.report.study.measures import (
     DESIGNS,
     MOST_SITES,
@@ -34,14 +34,14 @@ class ValidationSection:
     """The content of the report's section on one validation design.
 
     Args:
-        figures: The curves with their captions.
+        figures: The ROC curve and the calibration plot.
         forest: The forest plot of the main metric by site.
         tables: The tables of the other metrics by site.
     """
 
     title: str
     meaning: str
-    figures: Sequence[tuple[Drawing, str]]
+    figures: Sequence[Drawing]
     forest: Forest | None
     tables: Sequence[Table]
     notes: Sequence[str]
@@ -74,12 +74,9 @@ def build_section(study: Study, validation: Validation) -> ValidationSection:
     """Build a validation's section: the curves pooled over all sites, and the metrics of each site."""
     title, pooled, figures = name_design(validation), validation.pooled, []
     if pooled.roc:
-        figures.append((draw_roc(pooled, title), "ROC curve of all sites together. The dashed line is chance."))
+        figures.append(draw_roc(pooled, title))
     if pooled.calibration:
-        caption = (
-            "Calibration in groups of similar predictions, with 95% confidence intervals. The dashed line is ideal."
-        )
-        figures.append((draw_calibration(pooled, title, "brier" in pooled.measures or bool(pooled.roc)), caption))
+        figures.append(draw_calibration(pooled, title, "brier" in pooled.measures or bool(pooled.roc)))
     named = [(name_site(study, number), each) for number, each in sorted(validation.by_site.items())]
     if len(named) > MOST_SITES:
         notes = [f"The metrics of the {len(named):,} sites are in `performance.csv`."]
@@ -115,12 +112,10 @@ def _build_forest(validation: Validation, named: Sequence[tuple[str, Performance
         return ForestRow(site, cells, found.measures.get(name), "total" if is_total else "plain")
 
     rows = [*(build_row(*each) for each in named), build_row(ALL_SITES, validation.pooled, is_total=True)]
-    ends = list_ends(rows) + ([] if measure.chance is None else [measure.chance])
     first = "Site left out" if validation.design == "leave_one_site_out" else "Site"
     heads = (first, "Rows", *["Events"] * has_events, f"{measure.heading} (95% CI)")
-    axis = build_linear_axis(ends, percent=measure.form == "share")
     title = f"{measure.heading} by site, {name_design(validation).lower()}"
-    return Forest(title, heads, rows, axis, measure.heading, measure.chance)
+    return Forest(title, heads, rows, measure.heading, measure.chance, "share" if measure.form == "share" else "linear")
 
 
 def build_gains(study: Study, validation: Validation) -> tuple[Forest, list[str]]:
@@ -134,10 +129,11 @@ def build_gains(study: Study, validation: Validation) -> tuple[Forest, list[str]
         detail = measure.title if len(names) > 1 else ""
         rows.append(ForestRow(site, (VERDICTS[gain.verdict], text), gain.difference, detail=detail))
     measure = find_measure(names.pop() if len(names) == 1 else "the measure")
-    axis = build_linear_axis([0.0, *list_ends(rows)], percent=measure.form == "share")
     heads = ("Site", "Worth it?", f"Difference in {measure.title} (95% CI)")
     title = f"Gain from federating, {name_design(validation).lower()}"
-    forest = Forest(title, heads, rows, axis, "Federated minus own model", 0.0)
+    forest = Forest(
+        title, heads, rows, "Federated minus own model", 0.0, "share" if measure.form == "share" else "linear"
+    )
     notes = [_WITHOUT_THE_SITE] * (validation.design == "leave_one_site_out")
     notes.append("Differences are the federated model's metric minus the own model's; for an error, lower is better.")
     return forest, notes + group_notes([(site, gain.note) for site, gain in named])

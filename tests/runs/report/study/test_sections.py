@@ -15,6 +15,8 @@ from quorate.runs.result import Run
 from quorate.statistics.results import Coefficient
 from tests.runs.report.study.studies import make_study, term, write_study_run
 
+pytestmark = pytest.mark.integration
+
 
 def report(folder, study, **facts):
     return write_report([write_study_run(folder / "run", study, **facts)], folder / "page.html").read_text()
@@ -24,10 +26,14 @@ def text_of(page):
     return " ".join(unescape(re.sub(r"<[^>]*>", " ", re.sub("</?code>", "", page[page.index("<main>") :]))).split())
 
 
+def without_figures(sites=4, **parts):
+    """Return a study with no figures but those of `parts`, because each takes a tenth of a second."""
+    return make_study(sites).model_copy(update={"survival": (), "regression": None, "validations": ()} | parts)
+
+
 def with_terms(*coefficients, family="logistic"):
-    study = make_study()
     changes = {"coefficients": coefficients, "family": family}
-    return study.model_copy(update={"regression": study.regression.model_copy(update=changes)})
+    return without_figures(regression=make_study().regression.model_copy(update=changes))
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +41,6 @@ def page(tmp_path_factory):
     return report(tmp_path_factory.mktemp("study"), make_study(), readers={"server": "sums of `x`"})
 
 
-@pytest.mark.integration
 def test_the_study_is_the_report_of_a_regression(page):
     assert re.findall("<h2>(.*?)</h2>", page) == [
         *("Summary", "Cohort", "Kaplan-Meier curves", "Odds ratios", "How well does the model predict?"),
@@ -53,20 +58,20 @@ def test_warnings_come_before_results(page):
 
 
 def test_warnings_on_the_data_are_in_the_summary(tmp_path):
-    text = text_of(report(tmp_path, make_study(), data_warnings=["`id` repeats"]))
+    text = text_of(report(tmp_path, with_terms(), data_warnings=["`id` repeats"]))
     assert "Read this first id repeats. x separates" in text
 
 
 def test_the_coarse_curve_of_all_rows_is_not_drawn_beside_those_of_groups(tmp_path):
     study = make_study()
     curves = tuple(study.survival[0].model_copy(update={"label": label}) for label in ("everybody", "arm A", "arm B"))
-    text = text_of(report(tmp_path, study.model_copy(update={"survival": curves})))
+    text = text_of(report(tmp_path, without_figures(survival=curves)))
     assert "Number at risk arm A 1,200 900 450 † arm B" in text
     assert "everybody" not in text
 
 
 def test_hundreds_of_sites_are_left_to_the_csv_file(tmp_path):
-    text = text_of(report(tmp_path, make_study(sites=101).model_copy(update={"cohort": None})))
+    text = text_of(report(tmp_path, without_figures(101, cohort=None, validations=make_study(101).validations[1:])))
     assert "The metrics of the 101 sites are in performance.csv." in text
     assert "x site 50" not in text
 
@@ -115,11 +120,8 @@ def test_many_sites_are_divided_among_tables_that_fit_a_page(tmp_path):
     assert all(f"x site {site} <small>n = 300" in page for site in range(30))
 
 
-@pytest.mark.integration
 def test_a_trained_model_keeps_its_curves(tmp_path):
-    page = report(
-        tmp_path, make_study().model_copy(update={"regression": None}), program="federated", workload="federated"
-    )
+    page = report(tmp_path, without_figures(), program="federated", workload="federated")
     assert page.index("<h2>Cohort") < page.index("<h2>Learning curves")
 
 
