@@ -32,22 +32,23 @@ import torch
 from torch import Tensor, nn
 
 from quorate.analyses.used_files import record_file
+from quorate.core._torch_internals import HOOK_TABLE
 from quorate.core.global_generators import restore, states
 from quorate.core.library_files import is_library_file
 from quorate.core.user_modules import find_user_file
 from quorate.tasks.data.samples import Samples
 from quorate.tasks.models.digests import digest_tensor
+from quorate.tasks.models.transformers_internals import SALTED_HASH
 
 _PLAIN = (type(None), bool, int, float, complex, range, type(...), type(NotImplemented))
 _WITHOUT_EFFECT = (logging.Logger, type(threading.Lock()), type(threading.RLock()))
-_SEEDED = (vars(random)["_inst"], vars(np.random.mtrand)["_rand"], torch.default_generator)
+_SEEDED = (random.random.__self__, np.random.random.__self__, torch.default_generator)  # type: ignore[attr-defined]
 """The global generators, which a run seeds."""
 _CLASS_BOOKKEEPING = re.compile(
     r"_abc_impl|__(dict|weakref|module|doc|slotnames|firstlineno|static_attributes|annotations|annotate\w*"
     r"|orig_bases|parameters|signature|dataclass_\w+|pydantic_\w+)__"
 )
 _PROCESS_SUFFIX = re.compile(r"^(quorate_own_\w*)_\d+$")  # see `quorate.core.registry`
-_SALTED = "_original_object_hash"  # an attribute in `transformers` that differs in each process
 _SAMPLES = ("dataset", "collate", "key", "sampling_weights", "takes_lists")
 
 
@@ -284,7 +285,7 @@ def _list_state(value: Any) -> list[Any]:
         state = sorted(vars(value).items())
         return [
             kind,
-            *((name, list(v.values()) if "_hooks" in name and isinstance(v, dict) else v) for name, v in state),
+            *((name, list(v.values()) if HOOK_TABLE in name and isinstance(v, dict) else v) for name, v in state),
         ]
     try:
         reduce = copyreg.dispatch_table.get(kind)
@@ -296,7 +297,7 @@ def _list_state(value: Any) -> list[Any]:
         raise _Unreadable(f"the state of a `{kind.__module__}.{kind.__qualname__}` can't be read") from error
     if len(parts) > 2 and type(parts[2]) is dict:
         cached = {name for name in parts[2] if isinstance(getattr(kind, str(name), None), functools.cached_property)}
-        parts[2] = {name: each for name, each in parts[2].items() if name not in (*cached, _SALTED)}
+        parts[2] = {name: each for name, each in parts[2].items() if name not in (*cached, SALTED_HASH)}
     return [kind, *parts]
 
 

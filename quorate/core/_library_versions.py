@@ -79,8 +79,13 @@ def require_attributes(distribution: str, owner: object, *paths: str) -> None:
             reduce(getattr, path.split("."), owner)
         except AttributeError:
             name = getattr(owner, "__name__", type(owner).__name__)
-            version = find_version(distribution) or "as installed here"
-            raise QuorateError(
-                f"Quorate needs `{name}.{path}`, which {distribution} {version} does not have",
-                f"update Quorate, or install the version of {distribution} that its file constraints.txt names",
-            ) from None
+            raise make_missing_error(distribution, f"{name}.{path}") from None
+
+
+def make_missing_error(distribution: str, member: str) -> QuorateError:
+    """Return the error for a private member that the installed version of a library lacks."""
+    version = find_version(distribution) or "as installed here"
+    return QuorateError(
+        f"Quorate needs `{member}`, which {distribution} {version} does not have",
+        f"update Quorate, or install the version of {distribution} that its file constraints.txt names",
+    )

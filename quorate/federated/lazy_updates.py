@@ -13,6 +13,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from quorate.core._torch_internals import make_subclass
+
 
 class UpdateBatch(Protocol):
     """The changes of several clients' parameters since a common start."""
@@ -46,7 +48,7 @@ class LazyUpdate(Tensor):
     @staticmethod
     def from_batch(changes: UpdateBatch, client: int, *, is_update: bool = False) -> LazyUpdate:
         """Create the lazy parameters, or the lazy update, of one client of a batch."""
-        made = Tensor._make_subclass(LazyUpdate, _meta_tensor(changes.start.shape, changes.start.dtype))
+        made = make_subclass(LazyUpdate, _meta_tensor(changes.start.shape, changes.start.dtype))
         made.changes, made.client, made.is_update, made._dense = changes, client, is_update, None
         return made
 

@@ -10,16 +10,16 @@ from lightning.pytorch import LightningModule
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
+from quorate.integrations import lightning_internals as internals
 from quorate.loops.group._machine_mesh import list_machines, make_machine_mesh
 from quorate.loops.script._meshes import find_mesh
 
 _DIMENSIONS = ("data_parallel", "tensor_parallel")
 
 
-class ShardingStrategy(DDPStrategy):  # type: ignore[misc]
+class ShardingStrategy(internals.WithShardedCheckpoints, DDPStrategy):  # type: ignore[misc]
     """`DDPStrategy`, but a sharded module has the set-up and the checkpoints of `ModelParallelStrategy`."""
 
-    _save_distributed_checkpoint = True
     _divides_within_node = False
 
     @property
@@ -46,7 +46,7 @@ class ShardingStrategy(DDPStrategy):  # type: ignore[misc]
             return
         machines = [range(dist.get_world_size())] if has_server else list_machines(self.root_device)
         if len({len(each) for each in machines}) == 1:  # a module that shards nothing runs on any nodes
-            self.lightning_module._device_mesh = make_machine_mesh(self.root_device, machines, _DIMENSIONS)
+            internals.set_device_mesh(self.lightning_module, make_machine_mesh(self.root_device, machines, _DIMENSIONS))
 
     def setup(self, trainer: Any) -> None:
         """Move the model to its device, and create the optimizers."""
@@ -59,7 +59,7 @@ class ShardingStrategy(DDPStrategy):  # type: ignore[misc]
     def setup_optimizers(self, trainer: Any) -> None:
         """Create the optimizers."""
         if self._mesh is not None:
-            self._reset_optimizers_and_schedulers()
+            internals.drop_optimizers(self)
         super().setup_optimizers(trainer)
 
     @property

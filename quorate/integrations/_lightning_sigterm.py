@@ -16,7 +16,7 @@ import torch.distributed as dist
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
-from quorate.loops.script._hooks import replace_attributes
+from quorate.integrations.lightning_internals import replace_sigterm_check
 
 _MOST_PENDING = 16  # broadcasts
 
@@ -39,7 +39,7 @@ def overlap_sigterm_checks(trainer: Trainer) -> Iterator[None]:
             if read_flag():
                 raise SIGTERMException
 
-    with replace_attributes(trainer.fit_loop.epoch_loop, _broadcast_sigterm_tensor=check):
+    with replace_sigterm_check(trainer, check):
         yield
     while pending:
         read_flag()

@@ -12,18 +12,18 @@ from lightning.pytorch import Trainer, callbacks
 from lightning.pytorch.trainer.states import RunningStage
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
-from quorate.core._library_versions import require_attributes
+from quorate.core._library_versions import is_older, require_attributes
 from quorate.core.errors import QuorateError
+from quorate.integrations import lightning_internals as internals
 from quorate.integrations._epochs import Epochs, Interval, limit_batches
 from quorate.loops.script._hooks import replace_attributes
 
-_WEIGHT_AVERAGING: Any = getattr(callbacks, "WeightAveraging", ())  # new in Lightning 2.6
+_WEIGHT_AVERAGING: Any = () if is_older("lightning", "2.6") else callbacks.WeightAveraging
 
 
 def keep_training_loader_whole(trainer: Trainer) -> None:
     """Keep Lightning from adding a `DistributedSampler` to the training loader, except within a sharded model."""
-    require_attributes("lightning", trainer, "_data_connector._prepare_dataloader")
-    trainer._data_connector._prepare_dataloader = partial(_prepare_loader, trainer._data_connector)
+    internals.wrap_loader_preparation(trainer, partial(_prepare_loader, trainer))
 
 
 def allow_longer_epochs(trainer: Trainer) -> None:
@@ -38,29 +38,21 @@ def allow_longer_epochs(trainer: Trainer) -> None:
         loop.setup_data = set_up_data
 
 
-def _prepare_loader(connector: Any, dataloader: Any, shuffle: bool, mode: RunningStage) -> Any:
-    prepare = partial(type(connector)._prepare_dataloader, connector, dataloader, shuffle, mode)
+def _prepare_loader(
+    trainer: Trainer, prepare: Callable[..., Any], dataloader: Any, shuffle: bool, mode: RunningStage
+) -> Any:
     if mode != RunningStage.TRAINING:
-        return prepare()
-    strategy = connector.trainer.strategy
+        return prepare(dataloader, shuffle, mode)
+    strategy = trainer.strategy
     if strategy._shards == 1:
         return dataloader
     with replace_attributes(strategy, _divides_within_node=True):
-        return prepare()
+        return prepare(dataloader, shuffle, mode)
 
 
 def require_splittable(trainer: Trainer) -> None:
     """Raise `QuorateError` if the trainer's counters can't follow the clock."""
-    require_attributes(
-        "lightning", trainer.fit_loop, "_combined_loader._iterator", "epoch_loop._batches_that_stepped", "max_batches"
-    )
-    optimization = trainer.fit_loop.epoch_loop.automatic_optimization
-    require_attributes("lightning", optimization, "_on_before_zero_grad", "_optimizer_zero_grad")
-    for each in trainer.callbacks:
-        if isinstance(each, callbacks.ModelCheckpoint):
-            require_attributes("lightning", each, "_every_n_train_steps")
-        if isinstance(each, _WEIGHT_AVERAGING):
-            require_attributes("lightning", each, "_latest_update_step")
+    require_attributes("lightning", trainer.fit_loop, "max_batches")
     if is_param_in_hook_signature(trainer.lightning_module.training_step, "dataloader_iter", explicit=True):
         raise QuorateError(
             "`split_work` can't skip batches that `training_step` takes from `dataloader_iter` itself",
@@ -85,7 +77,7 @@ def follow_clock(trainer: Trainer, stack: ExitStack) -> None:
 
 def _count_batches_of_parties(trainer: Trainer, epochs: Epochs) -> None:
     """Give the trainer the length of an epoch over all parties' data, and the validations that follow from it."""
-    batches = epochs.count_batches(trainer.fit_loop._combined_loader.flattened[0])
+    batches = epochs.count_batches(internals.get_training_loaders(trainer).flattened[0])
     limit = trainer.limit_train_batches
     batches = min(batches, limit) if isinstance(limit, int) else max(1, int(batches * limit))
     trainer.fit_loop.max_batches = batches
@@ -99,14 +91,13 @@ def _count_batches_of_parties(trainer: Trainer, epochs: Epochs) -> None:
 
 
 def _run_epoch(trainer: Trainer, epochs: Epochs, run: Callable[[Any], None], data_fetcher: Any) -> None:
-    combined = trainer.fit_loop._combined_loader
-    # The last epoch of `StochasticWeightAveraging` only updates BatchNorm.
-    if trainer.fit_loop._skip_backward or not epochs.can_split(combined.flattened[0]):
+    combined = internals.get_training_loaders(trainer)
+    if internals.only_updates_batch_norm(trainer) or not epochs.can_split(combined.flattened[0]):
         run(data_fetcher)
         return
     if epochs.has_own_data:  # the loader may be a new one
         _count_batches_of_parties(trainer, epochs)
-    combined._iterator.reset()  # Lightning has begun a pass of its own
+    internals.end_training_pass(trainer)
     try:
         run(_Fetcher(trainer, epochs))
     finally:
@@ -119,7 +110,7 @@ class _Fetcher:
     def __init__(self, trainer: Trainer, epochs: Epochs) -> None:
         self._trainer = trainer
         self._epochs = epochs
-        combined = trainer.fit_loop._combined_loader
+        combined = internals.get_training_loaders(trainer)
         self._is_single = combined.iterables is combined.flattened[0]
         self._loader = combined.iterables if self._is_single else combined
         self._length = int(trainer.num_training_batches) if isfinite(trainer.num_training_batches) else None
@@ -160,7 +151,7 @@ class _Counters:
     def list_intervals(self) -> list[Interval]:
         trainer = self._trainer
         batches = self._loop.batch_progress
-        logged_step = self._loop._batches_that_stepped
+        logged_step = internals.get_logged_step(self._loop)
         intervals = [
             Interval("max_steps", trainer.max_steps, trainer.global_step, "end"),
             Interval("log_every_n_steps", trainer.log_every_n_steps, logged_step, "log", self._is_manual),
@@ -172,7 +163,8 @@ class _Counters:
             )
         for each in trainer.callbacks:
             if isinstance(each, callbacks.ModelCheckpoint):
-                intervals.append(Interval("every_n_train_steps", each._every_n_train_steps, trainer.global_step))
+                steps = internals.get_checkpoint_interval(each)
+                intervals.append(Interval("every_n_train_steps", steps, trainer.global_step))
         for each in trainer.lr_scheduler_configs:
             if each.reduce_on_plateau and each.interval == "step":
                 intervals.append(Interval("frequency", each.frequency, batches.current.ready, counts_batches=True))
@@ -185,11 +177,9 @@ class _Counters:
         loop = self._loop
         first = loop.batch_progress.current.ready
         if self._is_manual:
-            loop._batches_that_stepped += batches
+            internals.advance_logged_step(loop, batches)
         elif first % self._trainer.accumulate_grad_batches == 0:  # in which Lightning resets the gradients
-            optimizer = self._trainer.optimizers[0]
-            loop.automatic_optimization._on_before_zero_grad(optimizer)
-            loop.automatic_optimization._optimizer_zero_grad(first, optimizer)
+            internals.zero_gradients(loop, self._trainer.optimizers[0], first)
         _advance(loop.batch_progress, batches)
 
     def skip(self, batches: int, steps: int) -> None:
@@ -197,14 +187,14 @@ class _Counters:
         if self._is_manual:
             _advance(loop.batch_progress, batches)
             _advance(loop.manual_optimization.optim_step_progress, steps)
-            loop._batches_that_stepped += batches
+            internals.advance_logged_step(loop, batches)
         else:
             for _ in range(steps):
                 _advance(loop.batch_progress, batches // steps)
                 _advance(loop.automatic_optimization.optim_progress.optimizer.step, 1)
                 # Lightning's own call respects `frequency` and the module's `lr_scheduler_step`.
                 loop.update_lr_schedulers("step", update_plateau_schedulers=False)
-                loop._batches_that_stepped += 1
+                internals.advance_logged_step(loop, 1)
         self._update_averages(steps, batches)
 
     def _update_averages(self, steps: int, batches: int) -> None:
@@ -215,5 +205,5 @@ class _Counters:
             if isinstance(each, _WEIGHT_AVERAGING):
                 for before in reversed(range(updates)):
                     if each.should_update(step_idx=last - before * steps // updates):
-                        each._average_model.update_parameters(self._trainer.lightning_module)
-                each._latest_update_step = self.get_step()
+                        internals.get_average_model(each).update_parameters(self._trainer.lightning_module)
+                internals.set_last_average_step(each, self.get_step())

@@ -20,6 +20,7 @@ from quorate.integrations._epochs import Epochs, Interval
 from quorate.loops._script_warnings import warn_in_script
 from quorate.loops._work.loaders import find_length
 from quorate.loops.script._hooks import replace_attributes
+from quorate.tasks.models.transformers_internals import LOAD_TRAINING_STATE, RUN_EPOCH, has_created_scheduler
 
 
 def _require_splittable(trainer: Trainer) -> None:
@@ -78,16 +79,16 @@ class _PartyEpochs:
     """Corrects what a trainer has computed from its own loader, once the parties have counted their batches."""
 
     def __init__(self, trainer: Trainer) -> None:
-        require_attributes("transformers", trainer, "_init_training_state", "_run_epoch", "_created_lr_scheduler")
+        require_attributes("transformers", trainer, LOAD_TRAINING_STATE, RUN_EPOCH)
         self._trainer = trainer
-        self._lengths: dict[str, int] = {}  # the arguments of `Trainer._run_epoch` that change
+        self._lengths: dict[str, int] = {}  # the arguments of `RUN_EPOCH` that change
 
     def list_replacements(self) -> dict[str, Any]:
         """Return the trainer's methods that depend on the length of an epoch."""
         trainer = self._trainer
         return {
-            "_init_training_state": partial(self._load_state, trainer._init_training_state),
-            "_run_epoch": partial(self._run_epoch, trainer._run_epoch),
+            LOAD_TRAINING_STATE: partial(self._load_state, getattr(trainer, LOAD_TRAINING_STATE)),
+            RUN_EPOCH: partial(self._run_epoch, getattr(trainer, RUN_EPOCH)),
         }
 
     def _load_state(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[int, int]:
@@ -112,7 +113,7 @@ class _PartyEpochs:
         state.max_steps = max_steps
         state.num_train_epochs = epochs
         state.compute_steps(args, max_steps)
-        if trainer._created_lr_scheduler and isinstance(trainer.lr_scheduler, LambdaLR):
+        if has_created_scheduler(trainer) and isinstance(trainer.lr_scheduler, LambdaLR):
             self._rebuild_schedule(trainer.lr_scheduler, max_steps)
 
     def _rebuild_schedule(self, scheduler: LambdaLR, steps: int) -> None:

@@ -16,9 +16,10 @@ from typing import Any
 
 import torch
 
-from quorate.core._library_versions import is_older, require_attributes
+from quorate.core._library_versions import is_older
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
+from quorate.integrations import lightning_internals as internals
 from quorate.integrations._epochs import keeps_loader_whole, must_stop, require_flag
 from quorate.loops._log import log_numbers
 from quorate.loops._loop import Loop
@@ -98,6 +99,7 @@ class QuorateStrategy(ShardingStrategy):
         self._distributed: Callable[..., AbstractContextManager[Loop | None]] = partial(
             distributed, program=program, codec=codec, timeout=seconds, federation=federation, **settings
         )
+        self._timeout_seconds = seconds
         self._steps = settings.get("steps")
         self._split_work = keeps_loader_whole(split_work, federation, settings)
         self._is_party = settings.get("samples") is not None
@@ -127,40 +129,31 @@ class QuorateStrategy(ShardingStrategy):
     def configure_ddp(self) -> None:
         """Give all workers the model of rank 0 when DDP would, but leave it unwrapped."""
         device = self.root_device
-        with join_processes(device, device.type, self._timeout.total_seconds()) as node:
+        with join_processes(device, device.type, self._timeout_seconds) as node:
             ReplicatedModel(self.lightning_module, [], node).broadcast()
 
     def setup(self, trainer: Trainer) -> None:
         """Set up as DDP does, and attach to the trainer's callbacks and checkpoints."""
-        require_attributes(
-            "lightning",
-            trainer,
-            "fit_loop._skip_backward",
-            "strategy._timeout",
-            "_signal_connector._slurm_sigusr_handler_fn",
-        )
         for each in trainer.callbacks:
-            if isinstance(each, _AVERAGING_CALLBACKS):
-                require_attributes("lightning", each, "_average_model")
-                if self._has_server:
-                    raise QuorateError(
-                        f"with `{type(each).__name__}`, the workers of a federation would end with different models",
-                        "leave out this callback",
-                    )
+            if self._has_server and isinstance(each, _AVERAGING_CALLBACKS):
+                raise QuorateError(
+                    f"with `{type(each).__name__}`, the workers of a federation would end with different models",
+                    "leave out this callback",
+                )
         super().setup(trainer)
         trainer.callbacks = [_EarlyHooks(), *(each for each in trainer.callbacks if not isinstance(each, _EarlyHooks))]
         # No hook of a strategy encloses both the collection of a checkpoint and the user's `on_save_checkpoint`.
         if getattr(trainer.save_checkpoint, "func", None) != self._save_complete_checkpoint:
             trainer.save_checkpoint = partial(self._save_complete_checkpoint, trainer, trainer.save_checkpoint)
-        trainer._signal_connector._slurm_sigusr_handler_fn = partial(self._requeue, trainer._signal_connector)
+        internals.wrap_requeuing(trainer, self._requeue)
 
-    def _requeue(self, connector: Any, *args: Any) -> None:
+    def _requeue(self, requeue: Callable[..., None], *args: Any) -> None:
         """Handle Slurm's signal without any collective, since it finds the workers at different steps."""
         changes: dict[str, Any] = {}
         if self.loop is not None:
             changes = {"_is_requeued": True, "barrier": lambda *_, **__: None}
         with replace_attributes(self, **changes):
-            type(connector)._slurm_sigusr_handler_fn(connector, *args)
+            requeue(*args)
 
     def on_train_start(self) -> None:
         """Start the program. Lightning has restored the model and the optimizers by now."""
@@ -176,7 +169,7 @@ class QuorateStrategy(ShardingStrategy):
 
     def _list_schedulers(self, trainer: Trainer) -> list[Any] | None:
         """Return the schedulers that the loop calls for skipped steps; None lets it search for them."""
-        skips = self._follows_clock and not is_split(trainer.fit_loop._combined_loader.flattened[0], self._shards)
+        skips = self._follows_clock and not is_split(internals.get_training_loaders(trainer).flattened[0], self._shards)
         if skips and self.lightning_module.automatic_optimization:
             # Lightning calls them, but a party's may have been built for its own loader, and are then stretched.
             return [each.scheduler for each in trainer.lr_scheduler_configs if each.interval == "step"]
@@ -200,7 +193,6 @@ class QuorateStrategy(ShardingStrategy):
         self.loop = self._training.enter_context(self._distributed(module, self.optimizers, **arguments))
 
     def _join_federation(self, trainer: Trainer) -> None:
-        require_attributes("lightning", trainer, "fit_loop._data_fetcher")
         steps = self._count_steps(trainer)
         is_known = steps is None or (0 < steps < float("inf") and self.lightning_module.automatic_optimization)
         if not self._steps and not is_known:
@@ -215,7 +207,7 @@ class QuorateStrategy(ShardingStrategy):
         loop: Any = self._training.enter_context(context)
         self.loop = loop
         if loop._adapt_to_framework():  # the first epoch's order may have been drawn already
-            iter(trainer.fit_loop._data_fetcher)
+            internals.restart_training_pass(trainer)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Broadcast changed buffers, and change to synchronous SGD for the last epoch of `StochasticWeightAveraging`.
@@ -226,12 +218,12 @@ class QuorateStrategy(ShardingStrategy):
         if self.loop is None:
             return
         self.loop.begin_batch()
-        if batch_idx == 0 and self.lightning_module.trainer.fit_loop._skip_backward:
+        if batch_idx == 0 and internals.only_updates_batch_norm(self.lightning_module.trainer):
             self.on_train_end()
             for optimizer in self.optimizers:
                 optimizer.param_groups[0].pop(KEY, None)
             self.loop = self._training.enter_context(
-                distributed(self.lightning_module, self.optimizers, timeout=self._timeout.total_seconds())
+                distributed(self.lightning_module, self.optimizers, timeout=self._timeout_seconds)
             )
 
     def on_train_end(self) -> None:
@@ -358,8 +350,8 @@ def _average_copies(loop: Loop, trainer: Trainer) -> None:
     They are linear in the workers' models, so they can keep the average: their later mean is the same up to rounding.
     """
     for each in trainer.callbacks:
-        if isinstance(each, _AVERAGING_CALLBACKS) and each._average_model is not None:
-            loop.average_copy(each._average_model)
+        if isinstance(each, _AVERAGING_CALLBACKS) and internals.get_average_model(each) is not None:
+            loop.average_copy(internals.get_average_model(each))
 
 
 @contextmanager

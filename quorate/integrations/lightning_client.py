@@ -20,10 +20,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import OneCycleLR
 
-from quorate.core._library_versions import OLDEST, require_attributes, require_version
+from quorate.core._library_versions import OLDEST, require_version
 from quorate.core._torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.global_generators import seed_all_temporarily
+from quorate.integrations.lightning_internals import disable_signal_handlers
 from quorate.loops._script_warnings import warn_in_script
 from quorate.tasks import Task
 from quorate.tasks.own_training import own_training
@@ -224,9 +225,7 @@ class _Rounds:
         options["plugins"] = [*_as_list(options.get("plugins")), alone]
         with self._silence_lightning(), _without_global_seed():
             trainer = lightning.Trainer(**options)
-            distribution = lightning.__name__.partition(".")[0]
-            require_attributes(distribution, trainer, "_signal_connector.register_signal_handlers")
-            trainer._signal_connector.register_signal_handlers = lambda: None  # Quorate's own stop the run
+            disable_signal_handlers(trainer, lightning.__name__.partition(".")[0])  # Quorate's own stop the run
             interrupt = signal.getsignal(signal.SIGINT)
             try:
                 yield trainer

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import torch
 
 from quorate.core._library_versions import OLDEST_FOR_TRAINER, require_attributes
+from quorate.core._torch_internals import DDP_IGNORED
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.integrations._epochs import keeps_loader_whole, must_stop, require_flag
@@ -23,6 +24,7 @@ from quorate.loops._log import log_numbers
 from quorate.loops._loop import Loop
 from quorate.loops.distributed import _read_settings, distributed
 from quorate.loops.script._hooks import replace_attributes
+from quorate.tasks.models import transformers_internals as internals
 
 for _package, _version in OLDEST_FOR_TRAINER.items():
     require("Integrations with `Trainer`", _package, version=_version)
@@ -163,10 +165,10 @@ def _attach(trainer: Trainer) -> QuorateCallback:
         "evaluate": callback.averaged,
         "predict": callback.averaged,
         "save_model": callback._save_on_any,
-        "_maybe_log_save_evaluate": callback.averaged_if_due,
-        "_save_checkpoint": callback.checkpoint,
-        "_load_best_model": callback.finish_before_loading,
-        "_load_optimizer_and_scheduler": partial(_load_on_host, trainer),
+        internals.LOG_SAVE_EVALUATE: callback.averaged_if_due,
+        internals.SAVE_CHECKPOINT: callback.checkpoint,
+        internals.LOAD_BEST_MODEL: callback.finish_before_loading,
+        internals.LOAD_OPTIMIZER: partial(_load_on_host, trainer),
     }
     require_attributes("transformers", trainer, *contexts)
     trainer.callback_handler.callbacks.insert(0, callback)  # the others see the average in `on_train_end`
@@ -189,11 +191,11 @@ def _prepare_model(
         return prepare(model, *args, **kwargs)
     trainable = [each for each in model.parameters() if each.requires_grad]
     kept = min(trainable, key=torch.numel, default=None)
-    ignored = list(getattr(model, "_ddp_params_and_buffers_to_ignore", ()))
+    ignored = list(getattr(model, DDP_IGNORED, ()))
     for name, parameter in model.named_parameters(remove_duplicate=False):
         if parameter is not kept:
             ignored += [name, f".{name}"]  # DDP writes the root module's own parameters in both ways
-    with replace_attributes(model, _ddp_params_and_buffers_to_ignore=ignored):
+    with replace_attributes(model, **{DDP_IGNORED: ignored}):
         return prepare(model, *args, **kwargs)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Set
 
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import find_initializer
 from quorate.core.errors import DataError
 from quorate.proofs.state import digest_of_state
 
@@ -17,7 +18,7 @@ def reset_layers(layers: Iterable[tuple[str, nn.Module]], drawn: Set[Tensor]) ->
         DataError: If a layer has none, but owns one of the parameters `drawn`.
     """
     for name, module in layers:
-        reset = getattr(module, "reset_parameters", getattr(module, "_reset_parameters", None))
+        reset = find_initializer(module)
         if callable(reset):
             reset()
         elif not drawn.isdisjoint(module.parameters(recurse=False)):

@@ -21,6 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from quorate.core._torch_internals import HOOK_TABLE
+
 _MOST_OBJECTS = 500_000  # an optimizer may refer to a trainer, and so to its data
 _LARGEST_TABLE = 1 << 16  # entries
 _GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
@@ -173,7 +175,7 @@ class _Copier:
         attributes = dict(vars(value))
         if isinstance(value, Optimizer):
             attributes.pop("step", None)  # a scheduler has put a function there that steps the original
-            attributes |= {name: OrderedDict() for name in attributes if name.endswith("_hooks")}
+            attributes |= {name: OrderedDict() for name in attributes if name.endswith(HOOK_TABLE)}
             state = attributes.get("state", {})
             if id(state) not in self._copies:
                 self._copy_entries(state, [key for key in state if self._keeps(key, state[key])])

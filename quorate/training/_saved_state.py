@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import TENSOR_TABLES
 from quorate.core.memory import scale_size
 from quorate.core.user_modules import find_user_file
 
@@ -98,7 +99,7 @@ class SavedAttributes:
         held = list(vars(owner).items())
         if isinstance(owner, nn.Module):
             self.modules.append(owner)
-            plain = [(key, value) for key, value in held if key not in ("_parameters", "_buffers")]
+            plain = [(key, value) for key, value in held if key not in TENSOR_TABLES]
             held = [*owner.named_children(), *plain]
         return [(prefix + key, value) for key, value in held]
 

@@ -14,6 +14,7 @@ from torch.nn.parameter import is_lazy
 
 from quorate.core import global_generators
 from quorate.core._model_draws import seed_others
+from quorate.core._torch_internals import TENSOR_TABLES
 from quorate.core.memory import is_large, scale_size
 from quorate.training._saved_state import (
     Saved,
@@ -79,7 +80,7 @@ def _is_dense(tensor: Tensor) -> bool:
 @contextmanager
 def _preserve_registration(modules: Sequence[nn.Module], parameters: Sequence[nn.Parameter]) -> Iterator[None]:
     """Give modules their parameters and buffers back on exit, and parameters their memory and gradients."""
-    registries = [each for module in modules for each in (module._parameters, module._buffers)]
+    registries = [getattr(module, name) for module in modules for name in TENSOR_TABLES]
     saved = [SavedContainer(each) for each in registries if isinstance(each, dict)]  # TorchScript has its own type
     before = [(each, each.data, each.grad, each.requires_grad) for each in parameters]
     try:

@@ -13,11 +13,11 @@ from typing import Any
 
 from torch import Tensor
 
-from quorate.core._torch_internals import TorchDispatchMode
+from quorate.core._torch_internals import EagerDispatchMode
 from quorate.core.memory import LARGEST_IN_HEAP
 
 
-class Allocations(TorchDispatchMode):
+class Allocations(EagerDispatchMode):
     """A dispatch mode that tracks the tensor storages created within it, until they are freed.
 
     Args:
@@ -38,11 +38,6 @@ class Allocations(TorchDispatchMode):
         self.held = self.peak = self.heap = self.mapped = self._in_heap = self._resident = 0.0
         self.operators = 0
         self._weigh, self._alive = weigh, dict[int, weakref.ref[Any]]()
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        """Return False, so that PyTorch does not import its compiler to disable it for this dispatch mode."""
-        return False  # otherwise, the first operator imports the compiler, which takes two seconds
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run the operator, and count the memory of each new storage in its result until the storage is freed."""

@@ -9,6 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import has_accumulation_hooks, has_gradient_hooks
 from quorate.core.layout import Layout
 from quorate.core.memory import release_freed_memory
 
@@ -58,7 +59,7 @@ class Backward:
     @property
     def may_add(self) -> bool:
         """Whether `add_into` is safe; it is not if a user's hook might read the `grad` of other parameters."""
-        return not any(each._post_accumulate_grad_hooks for each in self._parameters.values())
+        return not any(map(has_accumulation_hooks, self._parameters.values()))
 
     @property
     def is_adding(self) -> bool:
@@ -135,6 +136,6 @@ class Backward:
         """Why a vectorised or hand-written backward pass would give another result; None if no reason is known."""
         if self._has_unused:
             return "some parameters get no gradient"
-        if any(each._backward_hooks or each._post_accumulate_grad_hooks for each in self._parameters.values()):
+        if any(has_gradient_hooks(each) or has_accumulation_hooks(each) for each in self._parameters.values()):
             return "parameters have gradient hooks"
         return None

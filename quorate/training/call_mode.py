@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -11,6 +10,8 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
+
+from quorate.core._torch_internals import is_compiler_imported
 
 
 class _EagerStance:
@@ -49,7 +50,7 @@ class CallMode(TorchFunctionMode):
     def __enter__(self) -> Self:
         """Begin to receive calls."""
         self._stack = ExitStack()
-        if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and importing it takes seconds
+        if is_compiler_imported():
             self._stack.enter_context(_EAGER.hold())
         super().__enter__()  # type: ignore[no-untyped-call]
         return self

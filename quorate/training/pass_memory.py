@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core._precision import use_precision
-from quorate.core._torch_internals import make_fake_mode, tree_map_only
+from quorate.core._torch_internals import FAKE_TENSOR_LOGGER, NEEDS_VALUES, make_fake_mode, tree_map_only
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task
@@ -150,9 +150,9 @@ def _trace(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) ->
             return _trace_fake(task, model, data, samples, run)
     except _TooLarge:
         raise NotTraced(f"a pass has more than {_MOST_OPERATORS:,} operators") from None
+    except NEEDS_VALUES as error:
+        raise NotTraced(f"its computation depends on the values of tensors ({error})") from error
     except Exception as error:
-        if type(error).__name__ in ("DataDependentOutputException", "DynamicOutputShapeException"):
-            raise NotTraced(f"its computation depends on the values of tensors ({error})") from error
         raise NotTraced(error.problem if isinstance(error, QuorateError) else describe_exception(error)) from error
 
 
@@ -269,7 +269,7 @@ def _count_result(func: Any, args: Any) -> int:
 @contextmanager
 def _suppress_warnings() -> Iterator[None]:
     """Suppress the warnings of a trial pass, and the tracebacks that fake tensors log."""
-    logger = logging.getLogger("torch._subclasses.fake_tensor")
+    logger = logging.getLogger(FAKE_TENSOR_LOGGER)
     was_disabled, logger.disabled = logger.disabled, True
     try:
         with warnings.catch_warnings():

@@ -168,13 +168,11 @@ def test_a_resumed_trainer_continues_its_clock_and_its_epoch():
 
 def test_only_the_training_loader_is_kept_from_a_distributed_sampler():
     class Connector:
-        trainer = mock.Mock(strategy=mock.Mock(_shards=1))
-
         def _prepare_dataloader(self, dataloader, shuffle, mode):
             return "shard", dataloader, shuffle
 
     connector = Connector()
-    keep_training_loader_whole(mock.Mock(_data_connector=connector))
+    keep_training_loader_whole(mock.Mock(_data_connector=connector, strategy=mock.Mock(_shards=1)))
     assert connector._prepare_dataloader(LOADER, True, RunningStage.TRAINING) is LOADER
     assert connector._prepare_dataloader(LOADER, False, RunningStage.VALIDATING) == ("shard", LOADER, False)
 

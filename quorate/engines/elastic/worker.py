@@ -20,10 +20,9 @@ from typing import Any, Protocol
 
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed import distributed_c10d
 from torch.distributed.distributed_c10d import PrefixStore
 
-from quorate.core._library_versions import require_attributes
+from quorate.core._torch_internals import reset_group_names, set_group_timeout
 from quorate.core.errors import RunError
 from quorate.engines import Recorder
 from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView, find_live_workers
@@ -104,12 +103,6 @@ class ElasticRecorder(Protocol):
 
     def log(self, text: str) -> None:
         """Log a message for the user, for instance that the run is paused."""
-
-
-require_attributes("torch", distributed_c10d, "_world.group_count")
-
-_set_timeout: Any = getattr(dist, "set_timeout", None) or distributed_c10d._set_pg_timeout
-"""Sets the timeout of the default process group; a public function from torch 2.14 on."""
 
 
 class ElasticWorker:
@@ -348,11 +341,11 @@ class ElasticWorker:
             )
         except RuntimeError as error:
             # torch names process groups by a counter. It must not count a failed one, which a new worker has not seen.
-            distributed_c10d._world.group_count = 0
+            reset_group_names()
             reason = f"rank {epoch.rank} ({self._membership.host}) could not join: {str(error).splitlines()[0][:160]}"
             self._detector.end_epoch(reason)
             raise EpochEnded(reason) from error
-        _set_timeout(duration(self._settings.timeout))
+        set_group_timeout(None, self._settings.timeout)
         self._sockets = GroupSockets(before, self._membership.ports)
         if self._last_trace is not None:
             trace = remap_trace(*self._last_trace, epoch)

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
+from quorate.core._torch_internals import count_writes
 from quorate.core.cluster import Cluster, values_by_machine
 from quorate.core.errors import Diverged, QuorateError, QuorateWarning, RecipeError, RunError
 from quorate.core.prng import Rand
@@ -366,5 +367,7 @@ class FederationSimulator:
 
 def _tensor_versions(tasks: Sequence[ClientTask]) -> list[int]:
     """Return the in-place modification counter of each tensor in the clients' state and requests."""
-    versions = [tensor._version for task in tasks for _, tensor in leaves(task.memory)]
-    return versions + [part._version for task in tasks for message in task.request.tensors.values() for part in message]
+    versions = [count_writes(tensor) for task in tasks for _, tensor in leaves(task.memory)]
+    return versions + [
+        count_writes(part) for task in tasks for message in task.request.tensors.values() for part in message
+    ]

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import has_call_hooks
 from quorate.core.layout import Layout
 from quorate.training.gradient import Objective
 
@@ -113,14 +114,8 @@ def is_mlp(objective: Objective, sample: Tensor) -> bool:
         and (sample.dim() == 1 or isinstance(layers[0], nn.Flatten))
         and all(each.requires_grad for each in model.parameters())
         and len(list(objective.parameters())) == sum(len(list(layer.parameters())) for layer in linear)
-        and not any(has_hooks(module) for module in objective.modules())
+        and not any(map(has_call_hooks, objective.modules()))  # a hand-written backward pass would not run them
     )
-
-
-def has_hooks(module: nn.Module) -> bool:
-    """Return whether a module has hooks, which a hand-written backward pass would not run."""
-    hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks)
-    return any(hooks)
 
 
 def parameter_slices(layout: Layout) -> dict[str, ParameterSlice]:

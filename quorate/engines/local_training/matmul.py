@@ -11,6 +11,8 @@ from functools import cache
 import torch
 from torch import Tensor
 
+from quorate.core._torch_internals import get_onednn_linear
+
 _LARGE = 1 << 20  # multiplications from which on oneDNN pays; its calls have a larger overhead
 _ROWS = 16  # rows below which BLAS, which adds in place, is faster
 
@@ -27,7 +29,7 @@ def linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
         (k, o).
     """
     if x.shape[0] * weight.numel() >= _LARGE and _can_use_onednn(x):
-        return torch.ops.mkldnn._linear_pointwise(_ensure_dense(x), _ensure_dense(weight), bias, "none", [], "")  # type: ignore[no-any-return]
+        return get_onednn_linear()(_ensure_dense(x), _ensure_dense(weight), bias, "none", [], "")  # type: ignore[no-any-return]
     return torch.mm(x, weight.T) if bias is None else torch.addmm(bias, x, weight.T)
 
 
@@ -42,7 +44,7 @@ def add_product(total: Tensor, left: Tensor, right: Tensor) -> Tensor:
     rows = left.shape[0]
     if rows * total.numel() >= _LARGE and rows >= _ROWS and _can_use_onednn(total):
         given = (_ensure_dense(left).T, total, _ensure_dense(right).T)
-        return torch.ops.mkldnn._linear_pointwise.binary(*given, None, "add")  # type: ignore[no-any-return]
+        return get_onednn_linear().binary(*given, None, "add")  # type: ignore[no-any-return]
     return torch.addmm(total, left.T, right)
 
 
@@ -53,14 +55,14 @@ def _can_use_onednn(tensor: Tensor) -> bool:
 
 @cache
 def has_onednn() -> bool:
-    """Return whether torch is built with oneDNN, and offers the operators that are used here."""
+    """Return whether torch is built with oneDNN, and its operators work on this processor."""
     if not torch.backends.mkldnn.is_available():
         return False
     try:
         x, weight = torch.ones(2, 3), torch.ones(4, 3)
-        plain = torch.ops.mkldnn._linear_pointwise(x, weight, None, "none", [], "")
-        added = torch.ops.mkldnn._linear_pointwise.binary(x, plain, weight, None, "add")
-    except (AttributeError, RuntimeError):
+        plain = get_onednn_linear()(x, weight, None, "none", [], "")
+        added = get_onednn_linear().binary(x, plain, weight, None, "add")
+    except RuntimeError:
         return False
     return bool((plain == 3).all() and (added == 6).all())
 

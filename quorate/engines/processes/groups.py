@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
+from quorate.core._torch_internals import set_backend_timeout
 from quorate.core.group_node import GroupNode, format_ranks
 from quorate.core.node import Departed
 from quorate.engines.processes._store_polling import pause_after_read
@@ -150,7 +151,7 @@ class GroupBackends:
     def _create_gloo_backend(self, store: Store) -> Any:
         store = wrap_store_for_relays(store)
         backend = dist.ProcessGroupGloo(store, self._rank, len(self._ranks), self._connect_timeout)
-        backend._set_default_timeout(self._timeout)
+        set_backend_timeout(backend, self._timeout)
         return backend
 
     def _create_nccl_backend(self) -> Any:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from quorate.core._torch_internals import count_writes, get_view_base
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.node import GatheredMessages
@@ -57,14 +58,14 @@ class AliasingChecker:
 
     def _watch(self, rank: int, source: str, tensor: Tensor) -> None:
         received = self._received.setdefault(rank, deque(maxlen=_WATCHED))
-        received.append(_Watched(weakref.ref(tensor), tensor.detach(), tensor._version, source))
+        received.append(_Watched(weakref.ref(tensor), tensor.detach(), count_writes(tensor), source))
 
     def track_inputs(self, rank: int, future: Future[Any], given: Any) -> None:
         """Start watching the tensors that a call reads, to detect writes before the call is complete."""
         self.check(rank)
         tensors: list[Tensor] = []
         _for_each(given, tensors.append)
-        self._lent[id(future)] = tensors, [tensor._version for tensor in tensors]
+        self._lent[id(future)] = tensors, [count_writes(tensor) for tensor in tensors]
 
     def check_inputs_unchanged(self, rank: int, future: Future[Any]) -> None:
         """Stop watching a completed call's input tensors, and raise if one was modified meanwhile.
@@ -73,7 +74,7 @@ class AliasingChecker:
             RunError: if a tensor was modified; it names the rank and the source location of the call.
         """
         tensors, versions = self._lent.pop(id(future), ([], []))
-        if [tensor._version for tensor in tensors] != versions:
+        if [count_writes(tensor) for tensor in tensors] != versions:
             raise RunError(
                 f"rank {rank} wrote to a tensor that it was still {_READING[future.method]}, by the call at"
                 f" {future.place}",
@@ -112,7 +113,7 @@ class AliasingChecker:
         """
         received = self._received.get(rank, ())
         for _, alias, version, source in received:
-            if alias._version != version:
+            if count_writes(alias) != version:
                 raise RunError(
                     f"rank {rank} wrote to a tensor that it got from {source}, which other ranks may share",
                     "clone it first, or give it to `compute(..., donate=True)`",
@@ -129,7 +130,7 @@ class AliasingChecker:
         received = self._received.get(rank)
         if received is not None:
             # A collective may return a received tensor in another shape, and a view shares the count of writes.
-            base = tensor._base
+            base = get_view_base(tensor)
             whole = base if base is not None and base.numel() == tensor.numel() else tensor
             kept = [each for each in received if each.tensor() is not tensor and each.tensor() is not whole]
             self._received[rank] = deque(kept, maxlen=_WATCHED)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from quorate.core._torch_internals import count_writes
+from quorate.core._torch_internals import DisableTorchFunctionSubclass, count_writes
 from quorate.core.errors import QuorateError
 from quorate.loops._log import is_number
 from quorate.loops._losses import steps
@@ -108,7 +108,7 @@ class _Tally:
     def notice_change(self) -> bool:
         """Return whether the gradients were replaced or written since the last call."""
         before = self._gradients
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             self._gradients = [(id(each), count_writes(each)) for each in self.list_gradients()]
         return self._gradients != before
 

@@ -20,7 +20,7 @@ from opacus.validators import ModuleValidator
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
-from quorate.core._torch_internals import has_saved_tensor
+from quorate.core._torch_internals import has_backward_hooks, has_saved_tensor
 from quorate.core.errors import QuorateError
 from quorate.loops._losses.means import Mean, find_means
 from quorate.loops._losses.steps import is_uneven
@@ -28,6 +28,7 @@ from quorate.loops._privacy import independence
 from quorate.loops._privacy.batches import LOADER, Draw
 from quorate.loops.script._backward import watch_backward
 from quorate.loops.script._hooks import replace_attributes
+from quorate.loops.script.opacus_internals import count_open_passes
 from quorate.privacy.differential.example_level import check_model
 from quorate.training.call_mode import find_tensors
 
@@ -87,7 +88,7 @@ class RowGradients:
         for layer in self._hooks.iterate_submodules(self._model):
             self._step.callback(vars(layer).pop, "activations", None)
             self._step.callback(vars(layer).pop, "max_batch_len", None)
-            if layer._backward_hooks:  # Opacus's recurrent layers leave that to their parts
+            if has_backward_hooks(layer):  # Opacus's recurrent layers leave that to their parts
                 self._step.enter_context(layer.register_forward_hook(self._note_output))
         for module in self._model.modules():
             if getattr(module, "inplace", False) is True:  # PyTorch's backward hooks forbid that
@@ -178,7 +179,7 @@ class RowGradients:
 
     def _require_whole_gradient(self, gradients: dict[int, Tensor]) -> None:
         """Raise if the rows' gradients are incomplete, or don't add up to some of the parameters' gradients."""
-        if any(each._forward_counter for each in self._trained):
+        if any(map(count_open_passes, self._trained)):
             raise QuorateError(
                 "the model has had a forward pass that is no part of the loss, so Opacus loses the rows' gradients",
                 "compute what you only print within `torch.no_grad()`",

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader, Sampler
 
-from quorate.core._torch_internals import LoaderIterator
+from quorate.core._torch_internals import LoaderIterator, get_index_sampler, has_loaded_batches, list_inner_schedulers
 from quorate.loops._script_warnings import warn_in_script
 from quorate.loops._source.reachable import list_reachable
 
@@ -85,7 +85,7 @@ def find_schedulers(optimizers: Sequence[Optimizer]) -> list[Any]:
         return next((number for number, each in enumerate(optimizers) if is_or_wraps(own, each)), None)
 
     found = _find(LRScheduler, lambda each: find_owner(each) is not None, "pass it as `scheduler=`")
-    inner = {id(part) for each in found for part in vars(each).get("_schedulers", ())}
+    inner = {id(part) for each in found for part in list_inner_schedulers(each)}
     outer = [each for each in found if id(each) not in inner]
     return sorted(outer, key=lambda each: (isinstance(each, ReduceLROnPlateau), find_owner(each), type(each).__name__))
 
@@ -102,14 +102,14 @@ def find_scalers() -> list[GradScaler]:
 
 def find_iterators() -> list[Any]:
     """Return the iterators of all loaders that have begun a pass."""
-    return [each for each in _list_instances(LoaderIterator) if vars(each).get("_num_yielded")]
+    return [each for each in _list_instances(LoaderIterator) if has_loaded_batches(each)]
 
 
 def find_loaders(iterators: Sequence[Any] | None = None) -> list[DataLoader[Any]]:
     """Return the loaders of some iterators; None stands for all that have begun a pass."""
     if iterators is None:
         iterators = find_iterators()
-    samplers = {id(each._index_sampler) for each in iterators}
+    samplers = {id(get_index_sampler(each)) for each in iterators}
     if not samplers:
         return []
-    return _find(DataLoader, lambda each: id(each._index_sampler) in samplers, "pass it to `split_work` itself")
+    return _find(DataLoader, lambda each: id(get_index_sampler(each)) in samplers, "pass it to `split_work` itself")

@@ -17,7 +17,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import AnyBatchNorm
+from quorate.core._torch_internals import AnyBatchNorm, check_input_dimensions
 from quorate.loops.script._hooks import replace_module_method
 
 _NEWEST_SHARE = 0.3  # of an offset
@@ -49,7 +49,7 @@ class _Layer:
         if not module.training:
             result: Tensor = type(module).forward(module, inputs)
             return result
-        module._check_input_dim(inputs)
+        check_input_dimensions(module, inputs)
         x = inputs.to(torch.promote_types(inputs.dtype, torch.float32))
         self._common, self._offsets, self._sums = (each.to(x) for each in (self._common, self._offsets, self._sums))
         others = [each for each in range(x.dim()) if each != 1]

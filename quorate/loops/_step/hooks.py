@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from quorate.core._torch_internals import is_last_pre_hook, run_post_hook_first
 from quorate.loops._source.search import is_or_wraps
 from quorate.loops.script._distributed_checkpoints import IS_MAKING_TEMPLATE
 from quorate.loops.script._hooks import replace_methods
@@ -42,13 +43,13 @@ class StepHooks:
         stack.enter_context(optimizer.register_step_pre_hook(self._note_compiler))
         self._pre_hook = stack.enter_context(optimizer.register_step_pre_hook(untraced(self._begin)))
         first = stack.enter_context(optimizer.register_step_post_hook(untraced(self._end_update)))
-        optimizer._optimizer_step_post_hooks.move_to_end(first.id, last=False)  # type: ignore[attr-defined]
+        run_post_hook_first(optimizer, first.id)
         stack.enter_context(optimizer.register_step_post_hook(untraced(self._end)))
 
     @property
     def has_later_hooks(self) -> bool:
         """Whether other hooks run between the first part of the step and the update."""
-        return bool(next(reversed(self._optimizer._optimizer_step_pre_hooks)) != self._pre_hook.id)
+        return not is_last_pre_hook(self._optimizer, self._pre_hook.id)
 
     def count_skipped_steps(self, scaler: Any, stack: ExitStack) -> None:
         """Run a step without an update if a `GradScaler` skips one; the script counts it, too."""

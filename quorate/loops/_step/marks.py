@@ -9,11 +9,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._foreach_utils import _foreach_supported_types
 
+from quorate.core import _torch_internals as internals
 from quorate.loops.script._sharding import get_local
 
-_ZEROING = (Tensor.zero_, torch._foreach_zero_)
+_ZEROING = (Tensor.zero_, internals.foreach_zero_)
 _NOT_READING = frozenset(
     [
         *(*_ZEROING, Tensor.detach_, Tensor.requires_grad_, Tensor.size, Tensor.dim, Tensor.numel, Tensor.stride),
@@ -21,13 +21,13 @@ _NOT_READING = frozenset(
     ]
 )
 """Functions that do not need the values of a gradient, such as those that `optimizer.zero_grad()` calls."""
-_OF_SCALER = (torch._amp_foreach_non_finite_check_and_unscale_, Tensor._values)
+_OF_SCALER = (internals.check_and_unscale_, internals.get_sparse_values)
 """The functions by which a `GradScaler` first reads dense and sparse gradients."""
 
 
-_MULTIPLYING = frozenset([Tensor.mul, Tensor.mul_, Tensor.__mul__, Tensor.__imul__, torch.mul, torch._foreach_mul_])
+_MULTIPLYING = frozenset([Tensor.mul, Tensor.mul_, Tensor.__mul__, Tensor.__imul__, torch.mul, internals.foreach_mul_])
 _DIVIDING = frozenset(
-    [Tensor.div, Tensor.div_, Tensor.__truediv__, Tensor.__itruediv__, torch.div, torch._foreach_div_]
+    [Tensor.div, Tensor.div_, Tensor.__truediv__, Tensor.__itruediv__, torch.div, internals.foreach_div_]
 )
 
 
@@ -59,18 +59,11 @@ def _intercept(
     if func in _ZEROING or is_scaling:
         for owner in owners:
             owner.on_zeroing()
-    with torch._C.DisableTorchFunctionSubclass():
+    with internals.DisableTorchFunctionSubclass():
         result = func(*args, **(kwargs or {}))
-    if (is_attribute or is_scaling) and isinstance(result, Tensor) and func != Tensor._base.__get__:  # type: ignore[union-attr]
+    if (is_attribute or is_scaling) and isinstance(result, Tensor) and func != internals.get_view_base:
         owners[0].mark(result, alias=True)  # `gradient.data` shares the gradient's memory
     return result
-
-
-def _get_untraced_classes() -> set[type]:
-    """Return the tensor classes at which `torch.compile` breaks its graph; tracing a mark would start an exchange."""
-    from torch._dynamo import config
-
-    return config.nontraceable_tensor_subclasses
 
 
 def _peek(gradient: Tensor) -> Tensor:
@@ -118,9 +111,7 @@ class LocalGradients:
                 "owner": self,
             }
             self._classes[plain] = type("LocalGradient", (plain,), members)
-            _get_untraced_classes().add(self._classes[plain])
-            if plain in _foreach_supported_types:  # clipping tests the exact type before it reads a gradient
-                _foreach_supported_types.append(self._classes[plain])
+            internals.register_tensor_subclass(self._classes[plain], plain)  # tracing a mark would start an exchange
         gradient.__class__ = self._classes[plain]
         if alias:
             self._aliases.append(gradient)
@@ -138,6 +129,4 @@ class LocalGradients:
         self.on_zeroing = lambda: None
         self.on_scaling = lambda _: False
         for marked in self._classes.values():
-            _get_untraced_classes().discard(marked)
-            if marked in _foreach_supported_types:
-                _foreach_supported_types.remove(marked)
+            internals.unregister_tensor_subclass(marked)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from quorate.core._torch_internals import call_after_backward, get_backward_pass_id
+from quorate.core._torch_internals import DisableTorchFunctionSubclass, call_after_backward, get_backward_pass_id
 from quorate.loops._step.gradients_view import GradientsView, Placeholders
 from quorate.loops._step.marks import LocalGradients
 from quorate.loops.script._sharding import is_sharded
@@ -91,7 +91,7 @@ class FirstRead:
     def multiply(self, factor: float) -> None:
         """Multiply the gradients, and leave their marks."""
         self.on_change()
-        with torch.no_grad(), torch._C.DisableTorchFunctionSubclass():
+        with torch.no_grad(), DisableTorchFunctionSubclass():
             for parameter in (each for group in self.optimizer.param_groups for each in group["params"]):
                 if parameter.grad is not None:
                     parameter.grad.mul_(factor)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Sequence
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from quorate.core._torch_internals import DisableTorchFunctionSubclass, get_sparse_values
 from quorate.loops.script._backward import find_caller
 from quorate.loops.script._sharding import get_local
 
@@ -23,9 +23,9 @@ _STEPS_WITHIN = "the step is within their loop; make it after that loop"
 def has_gradients(optimizers: Sequence[Optimizer]) -> bool:
     """Return whether any gradient is not zero, without an exchange."""
     parameters = (each for optimizer in optimizers for group in optimizer.param_groups for each in group["params"])
-    with torch._C.DisableTorchFunctionSubclass():
+    with DisableTorchFunctionSubclass():
         gradients = (each.grad for each in parameters if each.grad is not None)
-        return any(bool((each._values() if each.is_sparse else get_local(each)).any()) for each in gradients)
+        return any(bool((get_sparse_values(each) if each.is_sparse else get_local(each)).any()) for each in gradients)
 
 
 def _describe_loss(loss: Tensor) -> Hashable:

@@ -41,7 +41,7 @@ def find_generators(data: Any) -> list[OwnGenerator]:
         level = [each for key, each in members.items() if key not in found][: _MOST_OBJECTS - len(found)]
         found |= {id(each): each for each in level}
     generators = [each for each in found.values() if issubclass(type(each), OwnGenerator)]
-    shared = (torch.default_generator, np.random.mtrand._rand, random.random.__self__)  # type: ignore[attr-defined]
+    shared = (torch.default_generator, np.random.random.__self__, random.random.__self__)  # type: ignore[attr-defined]
     return [each for each in generators if not isinstance(each, random.SystemRandom) and each not in shared]
 
 

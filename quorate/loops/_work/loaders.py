@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from quorate.core._torch_internals import forget_iterator
 from quorate.loops._work.common_draws import draw_in_common
 from quorate.loops.script._script_objects import _list_nested_samplers
 
@@ -52,7 +53,8 @@ class _Order:
 def _copy_loader(loader: DataLoader[Any], order: _Order) -> DataLoader[Any]:
     own = copy.copy(loader)
     name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-    vars(own).update({name: order, "_iterator": None})  # it refuses `setattr`
+    vars(own)[name] = order  # it refuses `setattr`
+    forget_iterator(own)
     return own
 
 

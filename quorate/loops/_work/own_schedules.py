@@ -14,6 +14,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler
 
+from quorate.core._torch_internals import get_last_milestone, list_inner_schedulers
 from quorate.loops._parties.party import Party
 from quorate.loops.script._clock import Clock
 from quorate.loops.script._hooks import replace_attributes
@@ -39,8 +40,8 @@ def _find_bottom(rate: Callable[[int], float], low: int, high: int) -> int:
 
 def find_length(scheduler: Any) -> int:
     """Return the calls after which a scheduler's rate first stops falling; 0 if it never does, or can't tell."""
-    if inner := vars(scheduler).get("_schedulers"):
-        return int(max(vars(scheduler).get("_milestones", [0]))) + max(map(find_length, inner))
+    if inner := list_inner_schedulers(scheduler):
+        return get_last_milestone(scheduler) + max(map(find_length, inner))
     stand_in = SimpleNamespace(param_groups=[dict(each) for each in scheduler.optimizer.param_groups])
     with replace_attributes(scheduler, optimizer=stand_in):  # computing a rate may also set a momentum
         return _scan(scheduler)

@@ -12,6 +12,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LambdaLR
 
 from quorate.core.errors import QuorateError
+from quorate.loops.script.accelerate_internals import list_prepared_schedulers
 
 _SKIPPED_SHARE = 0.02  # of the steps, which a `GradScaler` may have skipped without a call of the scheduler
 
@@ -22,7 +23,7 @@ def follow_processes(accelerator: Any, steps: int, log: Callable[[str], None]) -
     Raises:
         QuorateError: If the checkpoint has also replaced a scheduler's length, which was that for the other number.
     """
-    for prepared in getattr(accelerator, "_schedulers", ()):
+    for prepared in list_prepared_schedulers(accelerator):
         if not getattr(prepared, "step_with_optimizer", False) or prepared.split_batches:
             continue
         scheduler = prepared.scheduler

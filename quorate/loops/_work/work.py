@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from quorate.core._torch_internals import get_parameter_table, list_inner_schedulers
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.loops._source.statements import find_loop
@@ -267,7 +268,7 @@ class Work:
 
     def _is_stretched(self, scheduler: Any) -> bool:
         """Return whether a scheduler, or one that holds it, is stretched."""
-        inner = [part for each in self._stretched for part in vars(each).get("_schedulers", ())]
+        inner = [part for each in self._stretched for part in list_inner_schedulers(each)]
         return any(scheduler is each for each in (*self._stretched, *inner))
 
     def _compare_shards(self, verdict: Verdict) -> Verdict:
@@ -319,7 +320,7 @@ class Work:
         return self.length is not None and self.script.clock.time < _NEARLY_ALL * self.length
 
     def _is_in_training_mode(self) -> bool:
-        return any(each.training for each in self.script.model.modules() if each._parameters)
+        return any(each.training for each in self.script.model.modules() if get_parameter_table(each))
 
     def _note_mode(self, is_training: bool) -> None:
         # If a body calls `train()` before its step, its later passes may begin in evaluation mode.

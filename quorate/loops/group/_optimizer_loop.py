@@ -18,7 +18,7 @@ from torch import Tensor
 
 from quorate.core._flat_views import FlatView, materialize
 from quorate.core._program_traits import get_traits
-from quorate.core._torch_internals import count_writes
+from quorate.core._torch_internals import count_writes, unscales_in_step
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.trees import Tree
@@ -372,7 +372,7 @@ class OptimizerLoop:
             record.passes_scaled = False
             self._reads.view.drop_dense_copies()
         self._end_exchange(follows_average)
-        may_skip = is_scaled and not getattr(self.optimizer, "_step_supports_amp_scaling", False)
+        may_skip = is_scaled and not unscales_in_step(self.optimizer)
         if may_skip and self._request.is_update and self._reads.view.has_overflowed():
             # The scaler skips `optimizer.step()`, maybe on this worker alone, while the others wait to synchronise.
             self.finish_step()

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import count_writes, get_storage_id
+from quorate.core._torch_internals import DDP_IGNORED, count_writes, get_buffer_table, get_storage_id
 from quorate.loops._node.replicas import Replicas
 from quorate.loops.group._loop_state import warn
 from quorate.loops.group._optimizer_loop import OptimizerLoop
@@ -82,7 +82,7 @@ class OutsideState:
         seen = {id(each) for loop in OPEN_LOOPS for each in loop.trained.values()}
         slots = {}
         for prefix, module in self.module.named_modules():
-            keys = [key for key, each in module._buffers.items() if not is_statistic(key, each)]
+            keys = [key for key, each in get_buffer_table(module).items() if not is_statistic(key, each)]
             for key, parameter in module.named_parameters(recurse=False):
                 if id(parameter) not in seen:
                     seen.add(id(parameter))
@@ -98,7 +98,7 @@ class OutsideState:
         ignored = {
             f"{prefix}.{name}".lstrip(".")
             for prefix, module in self.module.named_modules()
-            for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+            for name in getattr(module, DDP_IGNORED, ())
         }
         buffers = {name: slot for name, slot in self.find_slots().items() if slot.is_buffer}
         return {

@@ -16,7 +16,13 @@ from typing import Any
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
-from quorate.core._torch_internals import is_joining, list_joinables, set_joining, throws_on_early_termination
+from quorate.core._torch_internals import (
+    divides_by_all_ranks,
+    is_joining,
+    list_joinables,
+    set_joining,
+    throws_on_early_termination,
+)
 from quorate.core.errors import QuorateError
 from quorate.loops.group._optimizer_loop import OptimizerLoop
 from quorate.loops.group._outside_state import BufferSync
@@ -216,7 +222,7 @@ class UnevenInputs:
         """Leave the workers without steps out of the next average, if the script has asked for that."""
         loop.training.is_uneven = len(self._active) < self._size
         ranks = self._contributors.setdefault(loop, self._active)
-        if len(ranks) < self._size and not self._wrapper._divide_by_initial_world_size:
+        if len(ranks) < self._size and not divides_by_all_ranks(self._wrapper):
             loop.training.weights = tuple((rank in ranks) / len(ranks) for rank in range(self._size))
 
     def finish(self) -> None:

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, Dataset
 
+from quorate.core._torch_internals import CHILD_TABLE
 from quorate.loops._source.reachable import read_attributes
 from quorate.loops._source.variables import has_values
 from quorate.loops.script._sharding import get_local, is_sharded
@@ -87,7 +88,7 @@ def _list_holders(variables: Variables) -> Iterator[Copy]:
             yield Copy(name, value, [value], False)
             continue
         if issubclass(type(value), nn.Module):
-            if "_modules" in read_attributes(value):  # or else it is half constructed
+            if CHILD_TABLE in read_attributes(value):  # or else it is half constructed
                 tensors = list(filter(_is_tensor, (*value.parameters(), *value.buffers())))
                 yield Copy(name, value, tensors, any(isinstance(each, AveragedModel) for each in value.modules()))
             members = [each for each in _list_members(value) if not each[0].startswith("._")]

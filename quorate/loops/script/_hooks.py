@@ -40,6 +40,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from quorate.core._torch_internals import HOOK_TABLE, unwrap_hook
+
 
 class Hook:
     """A module's hook that does nothing in compiled graphs, and in copies of the module such as a moving average."""
@@ -128,14 +130,12 @@ def watch_optimizer_loads(optimizer: Optimizer, hook: Callable[[Optimizer], obje
 
 def _is_ours(value: Any) -> bool:
     """Return whether a module's attribute or hook is one of this module's; torch wraps some hooks."""
-    if isinstance(value, Hook | _Method):
-        return True
-    return type(value).__name__ == "_WrappedHook" and isinstance(value.hook, Hook)
+    return isinstance(unwrap_hook(value), Hook | _Method)
 
 
 def _remove_ours(state: dict[str, Any]) -> dict[str, Any]:
     """Return a module's attributes without our hooks and methods."""
-    tables = {name: each for name, each in state.items() if "_hooks" in name and isinstance(each, OrderedDict)}
+    tables = {name: each for name, each in state.items() if HOOK_TABLE in name and isinstance(each, OrderedDict)}
     ours = {key for each in tables.values() for key, hook in each.items() if _is_ours(hook)}
     cleaned = {name: each for name, each in state.items() if not _is_ours(each)}
     for name, table in tables.items():  # a hook's options have its key in further tables

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import count_writes, get_storage_id
+from quorate.core._torch_internals import count_writes, get_buffer_table, get_parameter_table, get_storage_id
 from quorate.loops.script._checksums import compute_checksum, compute_checksums
 from quorate.loops.script._hooks import LoadHook
 from quorate.loops.script._sharding import get_local, is_sharded
@@ -54,10 +54,10 @@ class Loads:
         after_loading = LoadHook(self._after_loading)
         enter = stack.enter_context
         for module in model.modules():
-            if len(module._parameters) or len(module._buffers):
+            if len(get_parameter_table(module)) or len(get_buffer_table(module)):
                 # TorchScript modules hide these methods, but call the hooks.
                 enter(nn.Module.register_state_dict_pre_hook(module, before_saving))
-                enter(nn.Module._register_load_state_dict_pre_hook(module, before_loading, with_module=True))
+                enter(nn.Module.register_load_state_dict_pre_hook(module, before_loading))
                 enter(nn.Module.register_load_state_dict_post_hook(module, after_loading))
 
     def has_any(self, optimizer: int) -> bool:

@@ -13,8 +13,10 @@ from typing import Any
 import torch
 from torch import nn
 
+from quorate.core._torch_internals import MODULE_CALL
+
 _WAITING: list[NextCall] = []
-_CALL: Callable[..., Any] = nn.Module._call_impl
+_CALL: Callable[..., Any] = getattr(nn.Module, MODULE_CALL)
 
 
 def _call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
@@ -39,15 +41,15 @@ class NextCall:
         self._thread = threading.get_ident()
         if self not in _WAITING:
             _WAITING.append(self)
-        if nn.Module._call_impl is _CALL:  # or else a tool has replaced it, too
-            nn.Module._call_impl = _call_module  # type: ignore[method-assign,assignment]
+        if getattr(nn.Module, MODULE_CALL) is _CALL:  # or else a tool has replaced it, too
+            setattr(nn.Module, MODULE_CALL, _call_module)
 
     def cancel(self) -> None:
         """Stop waiting."""
         if self in _WAITING:
             _WAITING.remove(self)
-        if not _WAITING and nn.Module._call_impl is _call_module:
-            nn.Module._call_impl = _CALL  # type: ignore[method-assign]
+        if not _WAITING and getattr(nn.Module, MODULE_CALL) is _call_module:
+            setattr(nn.Module, MODULE_CALL, _CALL)
 
     def note_call(self) -> None:
         """Take the call of a module."""

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from quorate.core._torch_internals import tree_leaves
+from quorate.core._torch_internals import get_calling_ddp, tree_leaves
 from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.script._checksums import compute_checksum
 from quorate.loops.script._hooks import Hook as _Hook  # models that version 0.4 has pickled refer to this name
@@ -38,7 +38,7 @@ class FirstBatch:
 
     def _record(self, _: nn.Module, *inputs: Any) -> None:
         """Record a checksum of the model's inputs, and report a `DistributedDataParallel` that is calling the model."""
-        if (wrapper := DistributedDataParallel._get_active_ddp_module()) is not None:
+        if (wrapper := get_calling_ddp()) is not None:
             self.on_ddp(wrapper)
         tensors = [each for each in tree_leaves(inputs) if type(each) is Tensor]
         if tensors and torch.is_grad_enabled():

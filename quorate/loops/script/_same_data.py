@@ -10,6 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from quorate.loops.script._checksums import compute_checksum
+from quorate.loops.script.datasets_internals import find_stream_split
 
 _SIZES = ("num_replicas", "num_processes", "world_size")
 _FIRST, _DEEPEST = 2, 5  # entries of a container, and levels of containers
@@ -18,8 +19,9 @@ _FIRST, _DEEPEST = 2, 5  # entries of a container, and levels of containers
 def is_split(iterable: Any, shards: int = 1) -> bool:
     """Return whether an iterable says that it has a part for more processes than the `shards` of one model."""
     parts = [iterable]
-    for name in ("base_dataloader", "batch_sampler", "sampler", "dataset", "_distributed"):  # the last is of `datasets`
+    for name in ("base_dataloader", "batch_sampler", "sampler", "dataset"):
         parts += [getattr(each, name) for each in parts if hasattr(each, name)]
+    parts += [find_stream_split(each) for each in parts]
     sizes = [getattr(each, name, None) for each in parts for name in _SIZES]
     return any(isinstance(each, int) and each > shards for each in sizes)
 

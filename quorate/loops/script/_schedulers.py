@@ -10,6 +10,12 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from quorate.core._torch_internals import (
+    WITHIN_SCHEDULER_STEP,
+    compute_rates,
+    is_before_first_call,
+    list_inner_schedulers,
+)
 from quorate.loops.script._hooks import replace_attributes
 from quorate.programs._rounds.messages import LONGEST_NAME, MOST_NUMBERS
 
@@ -20,9 +26,8 @@ def _walk(name: str, scheduler: Any) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the attributes of a scheduler and of those within it, each with its name."""
     attributes = getattr(scheduler, "__dict__", {})
     yield name, attributes
-    for key in ("_schedulers", "schedulers"):  # of PyTorch, and of ignite
-        for number, inner in enumerate(attributes.get(key, ())):
-            yield from _walk(f"{name}.{number}", inner)
+    for number, inner in enumerate(list_inner_schedulers(scheduler) or attributes.get("schedulers", ())):  # of ignite
+        yield from _walk(f"{name}.{number}", inner)
 
 
 def can_be_called(scheduler: Any) -> bool:
@@ -53,15 +58,14 @@ def _ignore_early_call(scheduler: Any) -> AbstractContextManager[None]:
 
     Any change of the filters makes Python show the script's own warnings again, so later calls get none.
     """
-    is_first = getattr(scheduler, "_step_count", 0) == 1
-    return warnings.catch_warnings(action="ignore") if is_first else nullcontext()
+    return warnings.catch_warnings(action="ignore") if is_before_first_call(scheduler) else nullcontext()
 
 
 def _compute_rate(scheduler: Any, position: int) -> float:
     """Return the first group's rate after a number of calls; NaN if only calls can tell, or if there is none."""
-    changed = {"last_epoch": position, "_get_lr_called_within_step": True}
+    changed = {"last_epoch": position, WITHIN_SCHEDULER_STEP: True}
     with suppress(Exception), replace_attributes(scheduler, **changed):  # it may be any subclass
-        return float(getattr(scheduler, "_get_closed_form_lr", scheduler.get_lr)()[0])
+        return float(compute_rates(scheduler)[0])
     return nan
 
 

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import get_buffer_table, is_persistent
 from quorate.loops.script._pieces import allocate, describe_type
 from quorate.loops.script._sharding import get_local
 
@@ -33,12 +34,12 @@ class Slot(NamedTuple):
     @property
     def is_buffer(self) -> bool:
         """Whether the slot is a buffer's."""
-        return self.key in self.module._buffers
+        return self.key in get_buffer_table(self.module)
 
     @property
     def is_resizable(self) -> bool:
         """Whether the slot may get another shape. A buffer outside the `state_dict` is a cache that fits its inputs."""
-        return self.is_buffer and self.key not in getattr(self.module, "_non_persistent_buffers_set", ())
+        return self.is_buffer and is_persistent(self.module, self.key)
 
     def make_writable(self, description: Any, device: torch.device) -> Tensor:
         """Return the slot's local tensor, after binding a new one unless it can be written and has this type."""

@@ -17,6 +17,7 @@ from quorate.core.errors import QuorateError
 from quorate.loops._source import search
 from quorate.loops.script._hooks import hide_from_copies, replace_attributes, replace_methods
 from quorate.loops.script._sharding import reshard
+from quorate.loops.script.opacus_internals import get_wrapped_module
 from quorate.training._miniature import list_parameters
 
 _FRAMEWORKS = ("accelerate.", "lightning.", "lightning_fabric.", "pytorch_lightning.", "opacus.")
@@ -33,8 +34,8 @@ def unwrap_model(model: nn.Module) -> nn.Module:
     if isinstance(model, DistributedDataParallel):
         return unwrap_model(model.module)
     if _has_base(model, "AbstractGradSampleModule"):  # of Opacus
-        return unwrap_model(model.get_submodule("_module"))
-    inner = model._modules.get("_orig_mod") if isinstance(model._modules, dict) else None
+        return unwrap_model(get_wrapped_module(model))
+    inner = internals.find_compiled_child(model)
     return model if inner is None else unwrap_model(inner)
 
 
@@ -76,7 +77,7 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
             "`ZeroRedundancyOptimizer` synchronises all workers in every step by itself",
             "use the plain optimizer; to save memory, shard the model within each site with FSDP2",
         )
-    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+    if not internals.has_step_hooks(optimizer):
         if isinstance(optimizer, Optimizer):
             raise QuorateError(
                 f"`{type(optimizer).__name__}` has not called `Optimizer.__init__`, so it has no step hooks",
@@ -142,7 +143,7 @@ def _count_optimizer_steps(optimizer: Optimizer) -> int:
 def _name_parameters(model: nn.Module, parameters: Iterable[Tensor]) -> dict[str, Tensor]:
     """Return an optimizer's parameters by name, in the model's order; then those that are not the model's."""
     held = {id(each): each for each in parameters}
-    named = {name.replace("_orig_mod.", ""): each for name, each in model.named_parameters()}
+    named = {internals.get_uncompiled_name(name): each for name, each in model.named_parameters()}
     found = {name: held.pop(id(each)) for name, each in named.items() if id(each) in held}
     return found | {f"parameter {number} of the optimizer": each for number, each in enumerate(held.values())}
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from quorate.core._precision import widen
+from quorate.core._torch_internals import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 
 def _is_real(value: Any) -> bool:

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves, tree_map
 
 from quorate.core._precision import widen
+from quorate.core._torch_internals import tree_leaves, tree_map
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Finding, Knowledge, View

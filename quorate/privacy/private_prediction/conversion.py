@@ -7,12 +7,12 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import copy_with_parameters
 from quorate.core.errors import RunError
 from quorate.privacy.private_prediction import layers
 
@@ -112,11 +112,11 @@ def _add_zero_logit(body: list[nn.Module], is_flat: bool) -> list[nn.Module]:
 
 def _replace_parameters(layer: nn.Linear | nn.Conv2d, weight: Tensor, bias: Tensor | None) -> nn.Module:
     """Return a copy of a layer with other parameters, in float64."""
-    copied = copy.copy(layer)
-    copied._parameters = {
+    parameters = {
         "weight": nn.Parameter(weight.double()),
         "bias": None if bias is None else nn.Parameter(bias.double()),
     }
+    copied = copy_with_parameters(layer, parameters)
     vars(copied).pop("weight", None)  # pruning keeps it there
     return copied
 

@@ -14,6 +14,7 @@ from typing import Protocol
 from torch import Tensor, nn
 from torch.nn import functional
 
+from quorate.core._torch_internals import get_child_table
 from quorate.core.errors import RunError
 from quorate.privacy.private_prediction import comparisons
 from quorate.privacy.private_prediction.comparisons import Rounds
@@ -213,7 +214,7 @@ def require_supported(module: nn.Module, name: str) -> None:
 def list_modules(model: nn.Module, name: str = "the model") -> Iterator[tuple[nn.Module, str]]:
     """Yield the layers of nested `Sequential`s in their order, with their names for messages."""
     if type(model) is nn.Sequential:
-        for part, module in model._modules.items():  # `named_children` would skip a layer that occurs twice
+        for part, module in get_child_table(model).items():  # `named_children` skips a layer that occurs twice
             assert module is not None
             yield from list_modules(module, f"layer {part}" if name == "the model" else f"{name}.{part}")
     else:

@@ -6,7 +6,6 @@ import copy
 import inspect
 import io
 import json
-import logging
 import os
 import re
 import tempfile
@@ -22,7 +21,7 @@ from torch import Tensor, nn
 
 from quorate.core._library_versions import require_supported
 from quorate.core._own_inputs import protect_inputs, require_expendable, require_no_input, require_no_run_part
-from quorate.core._torch_internals import keep_recurrent_loops
+from quorate.core._torch_internals import keep_recurrent_loops, silence_onnx_registry
 from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.extras import install_command
 from quorate.core.files import write_atomically
@@ -234,8 +233,9 @@ def _convert(exporter: Callable[..., Any], module: nn.Module, args: Any, kwargs:
 
 
 def _trace(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> torch.export.ExportedProgram:
+    recurrent_loops = keep_recurrent_loops()
     try:
-        with warnings.catch_warnings(action="ignore"), keep_recurrent_loops():  # the exporter's own warnings
+        with recurrent_loops, warnings.catch_warnings(action="ignore"):  # the exporter's own warnings
             return torch.export.export(module, args, kwargs, dynamic_shapes=shapes)
     except Exception as error:
         raise RunError(f"torch.export can't take this model: {short(error)}", "--format safetensors") from error
@@ -274,9 +274,10 @@ def _convert_to_onnx(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> 
     if find_spec("onnx") is None or find_spec("onnxscript") is None:
         raise RunError("ONNX files need two more packages", install_command("onnx"))
     require_supported("ONNX files", "onnx", "onnxscript")
-    logging.getLogger("torch.onnx._internal.exporter._registration").setLevel(logging.ERROR)  # it misses torchvision
+    silence_onnx_registry()
+    recurrent_loops = keep_recurrent_loops()
     try:
-        with warnings.catch_warnings(action="ignore"), keep_recurrent_loops():  # the exporter's own warnings
+        with recurrent_loops, warnings.catch_warnings(action="ignore"):  # the exporter's own warnings
             program = torch.onnx.export(module, args, kwargs=kwargs, dynamic_shapes=shapes, dynamo=True, verbose=False)
         assert program is not None
     except Exception as error:

@@ -11,8 +11,8 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_only, tree_unflatten
 
+from quorate.core._torch_internals import tree_flatten, tree_leaves, tree_map, tree_map_only, tree_unflatten
 from quorate.core.devices import find_device
 from quorate.runs._model.loading import Final
 from quorate.tasks import Data, logits

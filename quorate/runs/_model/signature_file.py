@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
+from quorate.core._torch_internals import tree_leaves
 from quorate.core.errors import RunError
 from quorate.core.files import write_json
 from quorate.core.prng import Rand

@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map
 
+from quorate.core._torch_internals import tree_map
 from quorate.core.errors import MissingFile
 from quorate.core.prng import Rand
 from quorate.tasks._signature import Signature, get_stored_model

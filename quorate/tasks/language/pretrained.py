@@ -21,6 +21,7 @@ from torch.nn import functional
 
 from quorate.core import extras
 from quorate.core._precision import HALF_DTYPES
+from quorate.core._torch_internals import is_within_func_transform
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.memory import announce_use
 from quorate.core.registry import short
@@ -167,7 +168,7 @@ class PretrainedModel(LanguageModel):
     @property
     def _can_measure(self) -> bool:
         """Whether `_path` is known, or can be measured now: under `torch.func`, the parameters are wrapped."""
-        return "_path" in vars(self) or not torch._C._are_functorch_transforms_active()
+        return "_path" in vars(self) or not is_within_func_transform()
 
     def logits(self, tokens: Tensor, positions: Tensor, sees: Tensor) -> Tensor:
         """Return next-token logits for packed sequences, in one call if possible, else document by document."""

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from quorate.core.errors import RecipeError, RunError
 from quorate.tasks.language.rows import Held, Part, attention, last_rows, positions
 from quorate.tasks.models.pretrained import build_from_config, is_without_weights, pretrained_options
+from quorate.tasks.models.transformers_internals import accepts_other_attention, list_block_classes, swap_attention
 
 _ATTENTION = "quorate"  # the name of our attention in `transformers`
 
@@ -151,8 +152,8 @@ class PretrainedBlocks:
         given = None if x.dtype == torch.int64 else x[None]
         inputs = {"input_ids": x[None]} if given is None else {"inputs_embeds": given}
         options = {"position_ids": positions(parts)[None].to(x.device), self._cache: _Keys(parts), "use_cache": True}
-        before = self._config._attn_implementation
-        self.step, self._config._attn_implementation = _Step(begin, end, given), _ATTENTION
+        before = swap_attention(self._config, _ATTENTION)
+        self.step = _Step(begin, end, given)
         setattr(self._parent, self._name, self._passable)
         try:
             found = self._model(**inputs, **options, logits_to_keep=last_rows(parts).to(x.device))
@@ -161,7 +162,8 @@ class PretrainedBlocks:
             return left.hidden[0]
         finally:
             setattr(self._parent, self._name, self._own)
-            self.step, self._config._attn_implementation = _Step(), before
+            self.step = _Step()
+            swap_attention(self._config, before)
 
 
 def find_rope_switch(config: Any) -> int | None:
@@ -177,7 +179,7 @@ def _require_known_attention(model: Any) -> None:
     """Raise `RecipeError` if the model uses a kind of attention that `rows.attention` does not implement."""
     config = model.config.get_text_config()
     kinds = set(getattr(config, "layer_types", None) or ()) - {"full_attention", "sliding_attention"}
-    if kinds or getattr(config, "attn_logit_softcapping", None) or not model._supports_attention_backend:
+    if kinds or getattr(config, "attn_logit_softcapping", None) or not accepts_other_attention(model):
         raise RecipeError(f"the attention of `{type(model).__name__}` is not supported, so it can't be divided")
 
 
@@ -187,7 +189,7 @@ def find_blocks(model: Any) -> tuple[nn.Module, str]:
     Raises:
         RecipeError: if the model does not say which they are.
     """
-    kinds = {_Absent.__name__, *(model._no_split_modules or ())}
+    kinds = {_Absent.__name__, *list_block_classes(model)}
     for parent in model.modules():
         for name, each in parent.named_children():
             if isinstance(each, nn.ModuleList) and len(each) and all(type(one).__name__ in kinds for one in each):

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import tree_map_only
+from quorate.core._torch_internals import copy_with_children, tree_map_only
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
 from quorate.tasks.language.measurement import synthetic_tokens
@@ -272,12 +272,11 @@ def _make_skeleton(model: nn.Module, device: torch.device) -> nn.Module:
 
 def _replace_layers(module: nn.Module, layers: Mapping[str, nn.Module]) -> nn.Module:
     """Return a shallow copy of a module in which some layers are replaced, by their names."""
-    found = copy.copy(module)
-    found._modules = dict(module._modules)
+    children = {}
     for name in {path.partition(".")[0] for path in layers}:
         inner = {path.partition(".")[2]: each for path, each in layers.items() if path.startswith(f"{name}.")}
-        found._modules[name] = _replace_layers(module.get_submodule(name), inner) if inner else layers[name]
-    return found
+        children[name] = _replace_layers(module.get_submodule(name), inner) if inner else layers[name]
+    return copy_with_children(module, children)
 
 
 def _bypass_block(outputs: int | None, result: Tensor | None, hidden: Tensor, *_: Any, **__: Any) -> Any:

@@ -20,6 +20,7 @@ from quorate.core.registry import short
 from quorate.tasks.language.measurement import are_close, call_plain, sample_logits, synthetic_tokens
 from quorate.tasks.language.model import document_spans
 from quorate.tasks.language.packing import unpack
+from quorate.tasks.models.transformers_internals import get_attention, uses_grouped_experts
 
 _SHORT = 12  # tokens of the measurements that don't depend on the length
 _BEGINS = (0, 3, 4, 7)  # of the documents in a packed sequence; one has a single token, as padding has
@@ -67,7 +68,7 @@ def call_packed(model: Any, packing: Packing, tokens: Tensor, positions: Tensor,
     mask = None
     if packing == "mask":
         mask = sees.unsqueeze(-3)
-        if model.config.get_text_config()._attn_implementation != "sdpa":
+        if get_attention(model.config.get_text_config()) != "sdpa":
             mask = torch.zeros_like(mask, dtype=torch.float32).masked_fill(~mask, torch.finfo(torch.float32).min)
     logits: Tensor = model(input_ids=tokens, attention_mask=mask, position_ids=positions, use_cache=False).logits
     return logits
@@ -96,10 +97,7 @@ def choose_path(model: Any, name: str, length: int) -> TrainingPath:
     except RecipeError:
         raise
     except Exception as error:
-        if (
-            isinstance(error, NotImplementedError)
-            and getattr(model.config, "_experts_implementation", "") == "grouped_mm"
-        ):
+        if isinstance(error, NotImplementedError) and uses_grouped_experts(model.config):
             require_version("mixtures of experts in this version of transformers", "torch", "2.9")
         raise RecipeError(
             f"`{name}` fails in `transformers` on a text of up to {length} tokens: {short(error)}",

@@ -21,6 +21,7 @@ from quorate.tasks.models.pretrained import (
     loading_pretrained,
     pretrained_options,
 )
+from quorate.tasks.models.transformers_internals import SOURCE_KEY, find_model_file
 
 _CHECKPOINTS = (
     "model.safetensors",
@@ -35,7 +36,7 @@ _PROCESSOR_SETTINGS = (
     *("do_normalize", "image_mean", "image_std", "do_flip_channel_order", "rescale_offset", "include_top"),
     "data_config",
 )
-_INCIDENTAL = ("_name_or_path", "architectures", "dtype", "torch_dtype", "transformers_version", "use_cache")
+_INCIDENTAL = (SOURCE_KEY, "architectures", "dtype", "torch_dtype", "transformers_version", "use_cache")
 _PROBE = "The Quick brown fox, 1234"  # shows merges, lower-casing and added special tokens
 _WHERE = f"set {VARIABLE} to the folder of the model with which the run began"
 
@@ -155,11 +156,9 @@ def _find_file(transformers: Any, place: str, *names: str) -> Path | None:
     """Return the path of the first of the named files that a model has, downloading it if needed; or None."""
     revision = pretrained_options(place).get("revision")
     for name in names:
-        path = transformers.utils.cached_file(
-            str(place), name, revision=revision, _raise_exceptions_for_missing_entries=False
-        )
+        path = find_model_file(transformers, str(place), name, revision)
         if path is not None:
-            return Path(path)
+            return path
     return None
 
 

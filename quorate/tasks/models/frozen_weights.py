@@ -18,13 +18,20 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core._precision import HALF_DTYPES
-from quorate.core._torch_internals import tree_leaves, tree_map_only
+from quorate.core._torch_internals import (
+    aten_to_copy,
+    aten_unsafe_view,
+    disabled_torch_function,
+    make_wrapper_subclass,
+    tree_leaves,
+    tree_map_only,
+)
 
 _aten = torch.ops.aten
-_VIEWS = frozenset(
+_VIEWS = {aten_unsafe_view} | frozenset(
     getattr(_aten, name)
     for name in (
-        *("t", "transpose", "permute", "view", "_unsafe_view", "expand", "squeeze", "unsqueeze"),
+        *("t", "transpose", "permute", "view", "expand", "squeeze", "unsqueeze"),
         *("select", "slice", "split", "split_with_sizes", "unbind"),
     )
 )
@@ -109,7 +116,7 @@ class FrozenWeight(Tensor):
     """A tensor whose values are decoded for each operation; see `wrap_encoded`."""
 
     _memory: _Memory
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    __torch_function__ = disabled_torch_function  # type: ignore[assignment]
 
     @staticmethod
     def __new__(
@@ -117,7 +124,7 @@ class FrozenWeight(Tensor):
     ) -> FrozenWeight:
         """Create a view of the shared storage with the given shape, strides and offset."""
         device = memory.encoded.tensor.device
-        made: FrozenWeight = Tensor._make_wrapper_subclass(cls, shape, strides, offset, dtype=dtype, device=device)
+        made: FrozenWeight = make_wrapper_subclass(cls, shape, strides, offset, dtype=dtype, device=device)
         made._memory = memory
         return made
 
@@ -237,7 +244,7 @@ class FrozenWeight(Tensor):
             if kind in _VIEWS and function is not _aten.view.dtype:
                 like = _make_meta([first._memory.size]).as_strided(first.shape, first.stride(), first.storage_offset())
                 return tree_map_only(Tensor, first._view, function(like, *args[1:], **kwargs))
-            if kind is _aten._to_copy and (found := first._convert(**kwargs)) is not None:
+            if kind is aten_to_copy and (found := first._convert(**kwargs)) is not None:
                 return found
             if function is _aten.to.dtype and args[1] in HALF_DTYPES.values():  # autocast in inference mode
                 found = first._convert(args[1])

@@ -18,6 +18,7 @@ from quorate.core import extras
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
 from quorate.tasks.data_gate import DataGate, DataRefused, get_gate
+from quorate.tasks.models.transformers_internals import find_model_file
 
 _without_weights = ContextVar("without_weights", default=False)
 
@@ -142,12 +143,8 @@ def image_processor(name: str) -> Any:
 
         def read_config_file(file: str) -> dict[str, Any]:
             """Return the contents of one of the model's JSON files; {} if it does not exist."""
-            lenient = {
-                "revision": pretrained_options(name).get("revision"),
-                "_raise_exceptions_for_missing_entries": False,
-            }
-            path = transformers.utils.cached_file(name, file, **lenient)
-            return {} if path is None else dict(json.loads(Path(path).read_bytes()))
+            path = find_model_file(transformers, name, file, pretrained_options(name).get("revision"))
+            return {} if path is None else dict(json.loads(path.read_bytes()))
 
         has_own = read_config_file("preprocessor_config.json") or "image_processor" in read_config_file(
             "processor_config.json"

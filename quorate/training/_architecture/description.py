@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 from pydantic import BaseModel, ConfigDict
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import AnyConvolution, get_padding_sizes, get_uncompiled_name
 from quorate.core.terminal import escape_line
 from quorate.training._architecture.dry_runs import OUTPUT, DryRunner, has_own_forward, has_parameters, is_layer
 from quorate.training._architecture.placeholders import ACTIVATION, DROPOUT, POOLING, UNKNOWN, UNNAMED, Flow
@@ -68,7 +69,7 @@ class Difference(NamedTuple):
 
 def describe_architecture(model: nn.Module, trained: Collection[Tensor], runs_own_code: bool) -> Architecture:
     """Describe a model, given the parameters that the parties train together; see `DryRunner`."""
-    modules = {_clean(name): each for name, each in model.named_modules()}
+    modules = {get_uncompiled_name(name): each for name, each in model.named_modules()}
     shared = set(map(id, trained))
     personal = _find_personal(modules, shared)
     runner = DryRunner(modules, personal, runs_own_code)
@@ -79,7 +80,7 @@ def describe_architecture(model: nn.Module, trained: Collection[Tensor], runs_ow
         if not has_parameters(module) and (called is None or name in called):
             functions[name] = _describe_function(runner, module)
     settings = {name or "model": _read_settings(each) for name, each in modules.items() if is_layer(each)}
-    is_trained = {_clean(name): id(each) in shared for name, each in model.named_parameters()}
+    is_trained = {get_uncompiled_name(name): id(each) in shared for name, each in model.named_parameters()}
     return Architecture(
         settings=_limit(settings),
         inputs=_limit(inputs),
@@ -106,10 +107,6 @@ def _list_some(texts: Sequence[str]) -> str:
 def name_some(names: Sequence[str]) -> str:
     """Return the first of some names, and the number of the others."""
     return _list_some([f"`{escape_line(each[:60])}`" for each in names])
-
-
-def _clean(name: str) -> str:
-    return ".".join(each for each in name.split(".") if each != "_orig_mod")
 
 
 def _limit(facts: Mapping[str, _Value]) -> dict[str, _Value]:
@@ -143,7 +140,7 @@ def _read_settings(module: nn.Module) -> dict[str, str]:
     for name in _SETTINGS.split():
         value = vars(module).get(name)
         if name == "padding" and isinstance(value, str):
-            value = vars(module).get("_reversed_padding_repeated_twice", [])[::-2]
+            value = get_padding_sizes(module) if isinstance(module, AnyConvolution) else []
         if (text := _format(value)) is not None:
             settings[name] = text
     activation = vars(module).get("activation")  # of a transformer's layer

@@ -9,7 +9,6 @@ from __future__ import annotations
 import inspect
 import io
 import random
-import sys
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator
@@ -23,6 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from quorate.core import _torch_internals as internals
 from quorate.core.library_files import is_library_file
 from quorate.training._architecture.placeholders import UNKNOWN, Flow, Placeholder, Recorder, Undescribable
 
@@ -135,15 +135,16 @@ class _Copies:
         self._made[id(module)] = (module, copy)
         vars(copy).update(vars(nn.Module()))
         for key, value in vars(module).items():
-            if key in ("_parameters", "_buffers", "_modules") or not (key in vars(copy) or key.endswith("_call_impl")):
+            is_table = key in (*internals.TENSOR_TABLES, internals.CHILD_TABLE)
+            if is_table or not (key in vars(copy) or key.endswith(internals.MODULE_CALL)):
                 vars(copy)[key] = self.protect(value)
         vars(copy)["training"] = self._is_training
         vars(copy)["forward"] = partial(self._call_module, module, copy)
         return copy
 
     def _call_module(self, module: nn.Module, copy: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-        if "_orig_mod" in module._modules:  # of `torch.compile`
-            return copy.get_submodule("_orig_mod")(*args, **kwargs)
+        if internals.find_compiled_child(module) is not None:
+            return copy.get_submodule(internals.COMPILED_CHILD)(*args, **kwargs)
         name = self._runner.names.get(id(module))
         if name is None or name in self._runner.personal:
             return Placeholder(self._recorder, UNKNOWN)
@@ -168,7 +169,7 @@ def _hide_effects() -> Iterator[None]:
         with ExitStack() as stack:
             stack.enter_context(warnings.catch_warnings(action="ignore"))
             stack.enter_context(redirect_stdout(io.StringIO()))
-            if "torch._dynamo" in sys.modules:
+            if internals.is_compiler_imported():
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
             yield
     finally:

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.core._torch_internals import tree_leaves
+from quorate.core._torch_internals import DisableTorchFunction, tree_leaves
 
 ACTIVATION, DROPOUT, POOLING = "activation", "dropout", "pooling"
 UNNAMED = "another function"
@@ -205,7 +205,7 @@ class Recorder(torch.overrides.TorchFunctionMode):
     def find_flow(self, value: Any) -> Flow:
         """Return the common flow of all placeholders in a value."""
         flow = Flow()
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             for each in tree_leaves(value):
                 if isinstance(each, Placeholder):
                     flow = flow.merge(each.find_flow())
@@ -219,7 +219,7 @@ class Recorder(torch.overrides.TorchFunctionMode):
     def record(self, name: str, function: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Placeholder:
         """Return the result of a call."""
         self._count_call()
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             result = self._compute(name.strip("_"), function, args, kwargs)
         is_in_place = kwargs.get("inplace") is True or (name.endswith("_") and not name.endswith("__"))
         if is_in_place and args and isinstance(args[0], Placeholder):

@@ -146,6 +146,7 @@ def _trace_both_modes(model: nn.Module, example: Any, entered: Collection[str]) 
 def _trace_graph(model: nn.Module, example: Any, entered: Collection[str]) -> fx.Graph:
     """Trace a model into an `fx` graph, descending into the `entered` layers; raise `Untraceable` on failure."""
     tracer = _Tracer(example, entered)
+    attributes = set(vars(model))
     try:
         graph = tracer.trace(model)
     except QuorateError:
@@ -155,8 +156,10 @@ def _trace_graph(model: nn.Module, example: Any, entered: Collection[str]) -> fx
             f"`{type(model).__name__}.forward` can't be traced, so the model can't be cut: {describe_exception(error)}",
             _INSTEAD,
         ) from error
+    # The tracer stores each constant in a new attribute of the model.
+    constants = {name for name, each in vars(model).items() if name not in attributes and isinstance(each, Tensor)}
     for node in graph.nodes:
-        if node.op == "get_attr" and str(node.target).startswith("_tensor_constant"):
+        if node.op == "get_attr" and node.target in constants:
             raise Untraceable(
                 f"`{type(model).__name__}.forward` creates a tensor without using its inputs' device, so it can't be"
                 " cut",

@@ -1,0 +1,19 @@
+"""The private members of Opacus that Quorate uses, which any release of Opacus may change."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from quorate.core._library_versions import require_attributes
+
+
+def get_wrapped_module(wrapper: Any) -> Any:
+    """Return the model within a `GradSampleModule`."""
+    require_attributes("opacus", wrapper, "_module")
+    return wrapper._module
+
+
+def count_open_passes(parameter: Any) -> int:
+    """Return the forward passes through a watched parameter that no backward pass has followed."""
+    require_attributes("opacus", parameter, "_forward_counter")
+    return int(parameter._forward_counter)
