@@ -44,7 +44,7 @@ $(DEMO): pyproject.toml constraints.txt
 
 # The extras and tools that tests use.
 $(READY): $(DEMO)
-	$(INSTALL) '.[dev,differential-privacy,elastic,federation,figures,he,kernels,lightning,mlflow,onnx,pretrained,proofs,quantization,studies,triton,wandb]' --no-compile
+	$(INSTALL) '.[dev,differential-privacy,elastic,federation,he,kernels,lightning,mlflow,onnx,pretrained,proofs,quantization,studies,triton,wandb]' --no-compile
 	touch $@
 
 # OpenFHE, for the tests of `library = "openfhe"`, in an environment of a Python that its package fits; without one, they

@@ -33,6 +33,7 @@ MAY_LOOP = (
     "loops/_federation/server/rounds.py",
     "loops/_federation/server/server.py",
     "loops/_federation/session.py",
+    "serving/language/endpoint.py",
     "sites/protocol.py",
     "sites/queue/",
     "sites/site/",
@@ -71,7 +72,9 @@ MAY_WAIT = (
     "runs/federation/study.py",
     "runs/returned_model.py",
     "runs/validation/federation.py",
+    "serving/endpoint/http_endpoint.py",
     "serving/private/federation.py",
+    "sites/pages/server.py",
 )
 MAY_SEED = (
     "core/global_generators.py",
