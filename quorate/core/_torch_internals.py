@@ -606,6 +606,12 @@ def set_backend_timeout(backend: Any, timeout: timedelta) -> None:
     backend._set_default_timeout(timeout)
 
 
+def get_source_rank(work: Any) -> int:
+    """Return the rank in its group from which a completed receive has come; the public method is deprecated."""
+    require_attributes("torch", work, "_source_rank")
+    return int(work._source_rank())
+
+
 def count_collectives(site: frozenset[int] = frozenset()) -> int | None:
     """Return the number of collective calls in all process groups so far; None if a backend does not count them.
 

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from quorate.core._torch_internals import get_source_rank
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import RAGGED_BYTES, Message, Ragged, describe_message, size_in_bytes
 from quorate.engines.processes.coroutines import Work
@@ -159,7 +160,7 @@ class GroupReceive:
         """
         self._first.wait(*self._timeout)
         if self.src is None:
-            self.src = self._first._source_rank()
+            self.src = get_source_rank(self._first)
         if not torch.equal(self._signature, signature_tensor(self._like)):
             rank = self.src if self._ranks is None else self._ranks[self.src]
             raise QuorateError(
