@@ -20,6 +20,8 @@ import tempfile
 from difflib import get_close_matches
 from pathlib import Path
 
+from quorate.runs.report.svg import open_axes, render_svg
+
 ROOT = Path(__file__).resolve().parents[1]
 PAGE, IMAGES = ROOT / "docs" / "gallery.md", ROOT / "docs" / "images"
 
@@ -46,9 +48,9 @@ STUDIES = {
 """Pictures of a page's `study.toml`: the page, and the command that puts the study's tables into the folder `all`."""
 
 SPEED_UP = ROOT / "docs" / "diagrams" / "speed-up.svg"
-LINES = {"ratings": ("700 steps", "#2f6fae")}
-"""The workloads of the benchmark `unequal_machines` that the chart shows, with their labels and colours."""
 SIZES = (2, 4, 8, 16)
+DASHES = {4: "solid", 0.4: "dashed"}
+"""The line of each budget in bits."""
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 WIDTH, HEIGHT = 900, 1600  # of the browser's window, in pixels; the empty rest is cut off
@@ -56,7 +58,7 @@ MARGIN, COLOURS = 8, 256
 
 STYLE = """
 body { background: white; } main { padding: 0 8px; max-width: none; } section { border: 0; padding: 0; margin: 0; }
-h2, .scroll ~ .reading, .modebar-container { display: none; } .narrow { margin: auto; }
+h2, .scroll ~ .reading, .modebar-container, .save, .study details { display: none; } .narrow { margin: auto; }
 """
 ALONE = """
 const found = [...document.querySelectorAll("section")].find(each => each.querySelector("h2")?.textContent === %s);
@@ -178,41 +180,34 @@ def make(name: str, typed: list[str], browser: str) -> None:
     print(f"{name}: {to.relative_to(ROOT)}, {len(image) / 1000:.0f} kB", flush=True)
 
 
-def read_gains(workload: str, bits: float) -> list[float]:
+def read_gains(bits: float) -> list[float]:
     """Return the simulated speed-up of each number of machines."""
     runs = json.loads((ROOT / "benchmarks" / "results" / "unequal_machines.json").read_text(encoding="utf-8"))
     values = {each["figure"]: each["value"] for run in runs for each in run["figures"]}
-    return [values[f"{size} at {bits:g} bits: {workload}"] for size in SIZES]
+    return [values[f"{size} at {bits:g} bits: ratings"] for size in SIZES]
+
+
+def describe_speed_up() -> str:
+    """Return the numbers of the chart as text."""
+    lines = [f"at {bits:g} bits: {', '.join(f'{each:.2f}' for each in read_gains(bits))}" for bits in DASHES]
+    return f"Speed-up of {', '.join(map(str, SIZES))} machines {'; '.join(lines)}."
 
 
 def draw_speed_up() -> str:
     """Return the chart of the README and the manual as SVG."""
-    left, bottom, unit, pitch = 50, 290, 50, 112  # pixels; `unit` is the height of a speed-up of 1
-    right = left + pitch * len(SIZES)
-    shapes = [
-        '<rect width="100%" height="100%" fill="white"/>',
-        '<text x="12" y="24" font-weight="bold">Speed-up over one machine, with split_work</text>',
-        f'<text x="{right + 20}" y="{bottom - 20}">machines</text>',
-    ]
-    for gain in (1, 2, 3, 4, 5):
-        shapes.append(f'<path d="M{left} {bottom - gain * unit}H{right}" stroke="#ddd"/>')
-        shapes.append(f'<text x="{left - 10}" y="{bottom - gain * unit + 5}" text-anchor="end">{gain}</text>')
-    for column, size in enumerate((1, *SIZES)):
-        shapes.append(f'<text x="{left + column * pitch}" y="{bottom - 20}" text-anchor="middle">{size}</text>')
-    label_y = 0.0
-    lines = [(read_gains(workload, bits), workload, bits) for workload in LINES for bits in (4, 0.4)]
-    for gains, workload, bits in sorted(lines, key=lambda each: -each[0][-1]):
-        label, colour = LINES[workload]
-        points = " ".join(f"{left + at * pitch},{bottom - each * unit:.0f}" for at, each in enumerate((1, *gains)))
-        style = f'fill="none" stroke="{colour}" stroke-width="2" stroke-dasharray="{"none" if bits == 4 else "6 4"}"'
-        label_y = max(label_y + 16, bottom - gains[-1] * unit + 5)
-        shapes.append(f'<polyline points="{points}" {style}/>')
-        shapes.append(f'<text x="{right + 10}" y="{label_y:.0f}" fill="{colour}">{label}, {bits:g} bits</text>')
+    title = "Speed-up over one machine, with split_work"
     note = "A small recommender, one seed; some runs ended up to 0.2 % worse. Simulated: real runs gain less."
-    shapes.append(f'<text x="12" y="{bottom + 6}" font-size="12" fill="#555">{note}</text>')
-    size_attributes = f'width="690" height="{bottom + 20}" viewBox="0 0 690 {bottom + 20}"'
-    start = f'<svg xmlns="http://www.w3.org/2000/svg" {size_attributes} font-family="sans-serif" font-size="14">'
-    return "\n".join([start, *shapes, "</svg>\n"])
+    with open_axes(600, 220) as axes:
+        for bits, dashes in DASHES.items():
+            axes.plot([1, *read_gains(bits)], color="#2f6fae", linestyle=dashes, label=f"700 steps, {bits:g} bits")
+        axes.set_xticks(range(len(SIZES) + 1), map(str, (1, *SIZES)))
+        axes.set_xlabel("machines")
+        axes.set_title(title, loc="left", weight="bold")
+        axes.grid(axis="y")
+        axes.legend()
+        axes.text(0, -0.27, note, color="#555555", transform=axes.transAxes)
+        svg = str(render_svg(axes, title, describe_speed_up()))
+    return svg.replace("<svg ", '<svg style="background: white" ', 1) + "\n"  # also on dark pages
 
 
 def main(names: list[str]) -> None:

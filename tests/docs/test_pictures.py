@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from quorate.runs.report.figures import Picture, empty_figure
-from quorate.runs.report.page import document, render_figure
+from quorate.runs.report.page import render_page
 from tests.docs.pages import File, session
 
 ROOT = Path(__file__).parents[2]
@@ -53,7 +53,8 @@ def test_all_pictures_of_the_manual_are_made_and_fit_into_a_page():
 
 
 def test_the_readme_s_chart_shows_the_stored_results():
-    assert PICTURES["SPEED_UP"].read_text() == PICTURES["draw_speed_up"](), "run `python docs/pictures.py speed-up`"
+    description = f"<desc>{PICTURES['describe_speed_up']()}</desc>"  # the other bytes depend on matplotlib's version
+    assert description in PICTURES["SPEED_UP"].read_text(), "run `python docs/pictures.py speed-up`"
 
 
 def test_a_command_belongs_to_the_picture_below_it():
@@ -66,7 +67,7 @@ def report() -> str:
     figure = empty_figure(height=200)
     figure.add_bar(x=[1, 2], y=[3, 4], marker_color="#ff0000")
     drawn = [Picture("Another", None, "Nothing."), Picture("Rows & columns", figure, "Two bars.")]
-    return document("A report", "".join(render_figure(each, iter([1])) for each in drawn))
+    return render_page("A report", content=drawn)
 
 
 def test_a_missing_section_is_reported_with_those_that_exist():
