@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import itertools
 import re
 import subprocess
 import sys
@@ -16,9 +15,7 @@ from plotly.offline import get_plotlyjs
 
 import quorate
 from quorate.runs.report import _officer_page as officer
-from quorate.runs.report.figures import Picture
 from quorate.runs.report.markup import render
-from quorate.runs.report.page import document, render_figure
 from tests.pages import PAGES
 
 ROOT = Path(quorate.__file__).parent
@@ -93,8 +90,6 @@ def test_a_missing_variable_is_an_error():
 
 def test_callers_can_combine_parts_with_their_own_html():
     own = "<i>mine</i>"
-    assert own in document("a", own + render_figure(Picture("a", None, "b"), itertools.count()), charts=False)
-    assert "<title>a &amp; b</title>" in document("a &amp; b", "", charts=False)
     parts = [
         officer.section("a", own + officer.paragraph("b")),
         officer.numbered_list([own + officer.escape_html("b")]),

@@ -6,7 +6,6 @@ The policy in the head forbids every request, so a page stays offline whatever i
 from __future__ import annotations
 
 import itertools
-import json
 import os
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -280,16 +279,6 @@ POLICY = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inli
 _TEMPLATE = "runs/report/templates/page.html"
 
 
-def document(title: str, body: str, charts: bool = True) -> str:
-    """Return a whole HTML page from a title and a body.
-
-    Args:
-        title: the title, already HTML-escaped, as the body is.
-        charts: whether the body has charts, which need 5 MB of JavaScript.
-    """
-    return render_page(Markup(title), charts=charts, content=[Markup(body)])
-
-
 def render_page(title: str, template: str = _TEMPLATE, charts: bool = True, **values: Any) -> str:
     """Render a stored page, with plotly.js if it has `charts`.
 
@@ -306,9 +295,8 @@ def render_page(title: str, template: str = _TEMPLATE, charts: bool = True, **va
     return render(template, title=title, figure=lambda picture: Markup(render_figure(picture, numbers)), **values)
 
 
-def script_safe_json(value: Any) -> str:
+def script_safe_json(text: str) -> str:
     """Return JSON that is safe inside a script element: nothing in it can end the element or begin a comment."""
-    text = value if isinstance(value, str) else json.dumps(value)
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
     return text

@@ -59,8 +59,8 @@ def test_hostile_names_are_escaped(tmp_path, number):
 
 def test_embedded_json_means_the_same_and_cannot_end_the_script():
     value = {"a": f"{HOSTILE}<!--&\u2028\u2029"}
-    assert json.loads(script_safe_json(value)) == value
-    assert not set("<>&\u2028\u2029") & set(script_safe_json(value))
+    assert json.loads(script_safe_json(json.dumps(value, ensure_ascii=False))) == value
+    assert not set("<>&\u2028\u2029") & set(script_safe_json(json.dumps(value, ensure_ascii=False)))
 
 
 @pytest.mark.integration
