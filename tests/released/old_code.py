@@ -14,6 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 COMMITS = {"0.9": "bdd8d333"}
+MANUAL = ("README.md", "docs", "examples", "recipes", "clusters")
 
 
 def extract_release(release: str) -> Path:
@@ -22,16 +23,12 @@ def extract_release(release: str) -> Path:
     folder = ROOT / "build" / "released" / commit
     if folder.exists():
         return folder
-    is_known = (ROOT / ".git").exists() and _run_git("cat-file", "-e", commit).returncode == 0
-    if not is_known:
-        pytest.skip(f"the git history lacks commit {commit}")
-    archive = _run_git("archive", commit, "quorate", "README.md", "docs", "examples", "recipes")
-    archive.check_returncode()
+    files = _open_archive(commit, "quorate", *MANUAL)
     folder.parent.mkdir(parents=True, exist_ok=True)
     # Tests run in parallel, so the folder appears whole or not at all.
     with tempfile.TemporaryDirectory(dir=folder.parent) as staging:
         extracted = Path(staging, commit)
-        with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        with files:
             files.extractall(extracted)
         # Processes don't write bytecode under PYTHONDONTWRITEBYTECODE.
         compileall.compile_dir(extracted / "quorate", quiet=1)
@@ -46,6 +43,21 @@ def extract_release(release: str) -> Path:
 def make_environment(release: str) -> dict[str, str]:
     """Return the environment in which `python -m quorate` and `import quorate` are those of a release."""
     return {**os.environ, "PYTHONPATH": str(extract_release(release)), "PYTHONSAFEPATH": "1"}
+
+
+def read_manual(release: str) -> dict[str, bytes]:
+    """Return the files of a release's manual, examples and recipes, by their paths."""
+    with _open_archive(COMMITS[release], *MANUAL) as files:
+        return {each.name: files.extractfile(each).read() for each in files if each.isfile()}
+
+
+def _open_archive(commit: str, *paths: str) -> tarfile.TarFile:
+    is_known = (ROOT / ".git").exists() and _run_git("cat-file", "-e", commit).returncode == 0
+    if not is_known:
+        pytest.skip(f"the git history lacks commit {commit}", allow_module_level=True)
+    archive = _run_git("archive", commit, *paths)
+    archive.check_returncode()
+    return tarfile.open(fileobj=io.BytesIO(archive.stdout))
 
 
 def _run_git(*arguments: str) -> subprocess.CompletedProcess[bytes]:
