@@ -24,6 +24,8 @@ from typing import Any
 
 import torch
 
+from quorate.core._library_versions import require_attributes
+from quorate.core._torch_internals import CREATE_OPTIMIZER_STATE, LOAD_OPTIMIZER_STATE
 from quorate.core.after_import import call_after_import
 from quorate.loops.script._hooks import replace_attributes
 
@@ -61,15 +63,15 @@ def adapt_saving() -> None:
 
 
 def _adapt_state_dicts(module: ModuleType) -> None:
-    _wrap(module, "_init_optim_state", _make_template)
-    _wrap(module, "_load_optim_state_dict", _load_optimizers)
+    _wrap(module, CREATE_OPTIMIZER_STATE, _make_template)
+    _wrap(module, LOAD_OPTIMIZER_STATE, _load_optimizers)
 
 
 def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function by one that gets it as its first argument; a later PyTorch may lack a private one."""
-    function = getattr(owner, name, None)
-    if function is not None:
-        setattr(owner, name, wraps(function)(lambda *args, **kwargs: wrapper(function, *args, **kwargs)))
+    """Replace a function by one that gets it as its first argument."""
+    require_attributes("torch", owner, name)
+    function = getattr(owner, name)
+    setattr(owner, name, wraps(function)(lambda *args, **kwargs: wrapper(function, *args, **kwargs)))
 
 
 def _locate_entry(path: Sequence[Any]) -> tuple[int, str]:
@@ -85,6 +87,7 @@ def _locate_entry(path: Sequence[Any]) -> tuple[int, str]:
 
 def _set_up_saving(set_up: Callable[..., None], planner: Any, *args: Any, **kwargs: Any) -> None:
     set_up(planner, *args, **kwargs)
+    require_attributes("torch", planner, "dedup_save_to_lowest_rank")
     planner.dedup_save_to_lowest_rank = True
     paths = getattr(planner, "mappings", {})
     kept: dict[str, tuple[Any, ...]] = {}  # one place for each state, which flattening repeats for each parameter
