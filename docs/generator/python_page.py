@@ -1,12 +1,14 @@
-"""The page on Python: what `quorate` offers to scripts, notebooks and parts of your own, with signatures."""
+"""The page on Python: the only list of the public names, with their signatures."""
 
 from __future__ import annotations
 
 import ast
+import re
+from itertools import pairwise
 
 import pages
 from defaults import format_default, is_argument, unwrap_field
-from docstrings import Docstring
+from docstrings import Docstring, parse
 from sources import Definition, exported, find, statements, tree
 
 SECTIONS: dict[str, list[str]] = {
@@ -14,23 +16,46 @@ SECTIONS: dict[str, list[str]] = {
     "quorate.integrations.lightning": ["QuorateStrategy"],
     "quorate.integrations.lightning_client": ["lightning_task"],
     "quorate.integrations.transformers": ["distribute"],
-    "quorate.tasks": ["accuracy", "accuracy_of_probabilities"],
+    "quorate.loops.group.training_loop": ["DistributedLoop"],
+    "quorate.tasks": ["Data", "Task", "TaskProperties", "accuracy", "accuracy_of_probabilities"],
+    "quorate.tasks.units": ["Units"],
+    "quorate.tasks.digits": ["digits"],
+    "quorate.tasks.mnist": ["mnist"],
     "quorate.core.errors": [],
     "quorate.proofs": [],
     "quorate.proofs.keys": ["create", "load"],
+    "quorate.proofs.loop": ["reset_weights"],
+    "quorate.proofs.commitments": ["AcceptedReply", "CommittedRound", "Opening", "read"],
     "quorate.core.node": ["Node"],
+    "quorate.core.trees": ["Tree", "leaf"],
     "quorate.core.prng": ["Rand", "StepContext"],
     "quorate.training.training": ["Training"],
     "quorate.training.optimizer": ["Optimizer", "Update"],
+    "quorate.training.sync_periods.every": ["every"],
     "quorate.programs": ["Plan", "Traits", "with_plan", "with_traits"],
+    "quorate.programs.synchronous_sgd": ["synchronous_sgd"],
+    "quorate.programs.local_sgd": ["local_sgd"],
+    "quorate.programs.private_prediction.roles": ["CLIENT", "OWNER", "Offer", "private_prediction"],
     "quorate.exchange.codecs": ["Codec", "Plain"],
-    "quorate.runs.flower.strategy": ["strategy", "mod"],
+    "quorate.exchange.codecs.int8": ["Int8"],
+    "quorate.exchange.codecs.top_k": ["TopK"],
+    "quorate.federated.algorithms": ["Averaging", "Outcome", "Work"],
+    "quorate.federated.local": ["Local"],
+    "quorate.privacy.leakage.activation_inversion": ["train_decoder"],
+    "quorate.privacy.leakage.residual_decoder": ["train_residual_decoder"],
+    "quorate.network.identity.provisioning": ["init", "invite", "revoke"],
+    "quorate.serving.endpoint.roles": ["NextSettings", "serve_device_tier", "serve_upper_tier"],
+    "quorate.serving.tiers.batching": ["BatchSettings"],
+    "quorate.runs.flower.strategy": ["strategy", "mod", "client_app", "server_app"],
 }
-"""Modules, and what users need of each; []: all that a package offers, or all classes of a module."""
+"""The public names, by module; []: all that a package offers, or all classes of a module.
+
+They are what the guides, `examples/` and `recipes/` teach; `tests/docs/test_names.py` checks that these use no others.
+"""
 _WIDTH = 100
 _INTRODUCTION = (
-    "The names on this page are meant for your programs. Other public names of a release keep working, but may move:\n"
-    "their old path then gives a `DeprecationWarning`.\n\n"
+    "The names on this page are public, and are meant for your programs. All other modules and names are internal:\n"
+    "they can change in any release, even where a description mentions them.\n\n"
     "The examples assume `import quorate, torch` and `from torch import nn`. Signatures use three short names:\n\n"
     "- `Described`: a recipe's name, path or tables; a `Task` or a module; or a function that returns either.\n"
     "- `AnyData`: `Data`, a pair (x, y), a data set, a `DataLoader`, or a mapping of columns.\n"
@@ -41,20 +66,32 @@ _INTRODUCTION = (
 def written() -> dict[str, str]:
     """Return the page by its path in the reference."""
     sections = list[str]()
+    first_paths: dict[Definition, str] = {}
     for module, names in SECTIONS.items():
         sections += [f"## {module}", pages.text(Definition(module, "", tree(module)).docstring.summary)]
-        names = (
-            names or exported(module) or [each.name for each in statements(module) if isinstance(each, ast.ClassDef)]
-        )
+        classes = [each.name for each in statements(module) if isinstance(each, ast.ClassDef)]
+        names = names or exported(module) or [name for name in classes if not name.startswith("_")]
         for name in sorted(names, key=str.lower):
+            path = f"{module}.{name}"
             found = find(module, name)
-            if name.startswith("_") or not isinstance(found, Definition):
-                continue
-            if found.name != name and found.name in names and find(module, found.name) == found:
-                sections.append(f"### {module}.{name}\n\nAnother name of `{module}.{found.name}`.")
+            if not isinstance(found, Definition):
+                sections.append(f"### {path}\n\n{_describe_value(module, name)}")
+            elif found in first_paths:
+                sections.append(f"### {path}\n\nAnother name of `{first_paths[found]}`.")
             else:
-                sections.append(_entry(f"{module}.{name}", found))
+                first_paths[found] = path
+                sections.append(_entry(path, found))
     return {"python.md": pages.page("Python", _INTRODUCTION, *sections)}
+
+
+def _describe_value(module: str, name: str) -> str:
+    """Return the docstring below the assignment of a constant or a type alias."""
+    for assignment, below in pairwise(statements(module)):
+        if not isinstance(assignment, ast.Assign) or not isinstance(below, ast.Expr):
+            continue
+        if name in re.findall(r"\w+", ast.unparse(assignment.targets[0])):
+            return pages.text(parse(ast.literal_eval(below.value)).summary)
+    raise LookupError(f"`{module}` has no documented `{name}`: correct `SECTIONS`, or add a docstring")
 
 
 def _entry(path: str, found: Definition) -> str:

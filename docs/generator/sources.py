@@ -86,6 +86,4 @@ def exported(package: str) -> list[str]:
             for each in block.body:
                 if isinstance(each, ast.ImportFrom):
                     found += [str(one.asname) for one in each.names if one.asname]
-                elif isinstance(each, ast.Assign):
-                    found += [ast.unparse(target) for target in each.targets]
     return found

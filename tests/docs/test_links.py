@@ -1,4 +1,4 @@
-"""Links and files that the documentation names exist."""
+"""Links, files and modules that the documentation names exist."""
 
 from __future__ import annotations
 
@@ -41,6 +41,27 @@ def test_files_that_a_page_names_exist(page):
     named = re.findall(rf"`((?:{FOLDERS})/[\w./*-]+)[`#:]", PAGES[page])
     missing = {each for each in named if not list(ROOT.glob(each.rstrip("/")))}
     assert {each for each in missing if Path(each).stem.removeprefix("test_") not in TO_WRITE} == set()
+
+
+@pytest.mark.parametrize("page", sorted(PAGES.keys() - {"CHANGELOG.md", "docs/upgrading.md"}))  # which have old names
+def test_modules_that_a_page_names_exist(page):
+    named = re.findall(r"\bquorate(?:\.[a-zA-Z_]\w*)+", PAGES[page])
+    named += [
+        f"{module}.{name.split()[0]}"
+        for module, names in re.findall(r"^from (quorate[\w.]*) import (.*)$", PAGES[page], re.MULTILINE)
+        for name in names.split(",")
+    ]
+    wrong = []
+    for each in set(named):
+        path, rest = ROOT, each.split(".")
+        while rest and (path / rest[0]).is_dir():
+            path /= rest.pop(0)
+        if rest and (path / f"{rest[0]}.py").is_file():
+            path /= f"{rest.pop(0)}.py"
+        source = path if path.is_file() else path / "__init__.py"
+        if rest and not re.search(rf"\b{rest[0]}\b", source.read_text()):
+            wrong.append(each)
+    assert wrong == []
 
 
 def test_the_paths_in_the_design_exist():

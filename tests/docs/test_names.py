@@ -1,4 +1,4 @@
-"""The settings and functions that the guides name exist."""
+"""The settings and functions that the guides name exist, and what they teach is public."""
 
 import re
 from pathlib import Path
@@ -27,8 +27,38 @@ def test_names_with_underscores_occur_in_the_code_or_in_the_pages_examples():
     for page in (ROOT / "README.md", *list_written_pages()):
         if page.stem in ("architectures", "methods"):  # which have tests of their own
             continue
+        if page.stem == "upgrading":  # which has the names of earlier releases
+            continue
         parts = page.read_text().split("```")
         examples = "".join(parts[1::2])
         names = re.findall(r"`([a-z][a-z0-9]*_\w+)(?:`| ?=)", "".join(parts[::2]))
         unknown += [(page.name, name) for name in names if name not in known and name not in examples]
     assert unknown == []
+
+
+def list_python_paths(text):
+    """Return the paths below `quorate` that a text imports or names, with the names that it takes from modules."""
+    paths = set()
+    imports = r"from (quorate[\w.]*) import (\([^)]*\)|[\w, ]+)"
+    for module, names in re.findall(imports, text):
+        for name, alias in re.findall(r"(\w+)(?: as (\w+))?", names):
+            members = re.findall(rf"(?<![\w./])(?:{alias or name})(\.\w+)\(", text)
+            paths.update(f"{module}.{name}{member}" for member in ("", *members))
+    return paths | set(re.findall(r"(?<![\w/.-])quorate(?:\.[A-Za-z_]\w*)+", re.sub(imports, "", text)))
+
+
+def test_the_manual_examples_and_recipes_use_only_the_names_of_the_python_page():
+    reference = (ROOT / "docs/reference/python.md").read_text()
+    modules = set(re.findall(r"^## (.*)", reference, re.MULTILINE))
+    names = set(re.findall(r"^### (.*)", reference, re.MULTILINE))
+    texts = {"the reference's examples": "\n".join(re.findall(r"^>>> .*", reference, re.MULTILINE))}
+    scripts = [path for folder in ("examples", "recipes") for path in (ROOT / folder).rglob("*")]
+    for path in (ROOT / "README.md", *list_written_pages(), *scripts):
+        if path.suffix in (".md", ".py", ".toml", ".ipynb") and path.name != "upgrading.md":  # which has old names
+            texts[str(path.relative_to(ROOT))] = path.read_text()
+    used = {(path, place) for place, text in texts.items() for path in list_python_paths(text)}
+    assert ("quorate.proofs.keys.load", "examples/proof.py") in used
+    unlisted = [
+        (path, place) for path, place in used if path not in modules and not {path, path.rpartition(".")[0]} & names
+    ]
+    assert sorted(unlisted) == [], "use a public name, or add this one to docs/generator/python_page.py"

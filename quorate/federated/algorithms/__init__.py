@@ -36,6 +36,7 @@ class Outcome(NamedTuple):
 
 
 Work = Generator[LocalWork, Trained, Outcome]
+"""A client's part of a round: a generator that yields local training, receives its result, and returns an `Outcome`."""
 
 
 @dataclass(frozen=True)

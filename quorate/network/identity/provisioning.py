@@ -28,8 +28,10 @@ from quorate.network.identity.client_registry import RegisteredClient, Registry,
 from quorate.network.identity.credentials import ClientIdentity, ServerCredentials, authenticate
 from quorate.network.identity.x509 import KeyPair
 
-PORT, CONTROL_PORT = 9092, 9093
-_AUTHORITY_DAYS, _DAYS = 3650.0, 730.0
+PORT = 9092
+CONTROL_PORT = 9093
+_AUTHORITY_DAYS = 3650.0
+_DAYS = 730.0
 _LOCAL = "127.0.0.1"
 _LEAST_LONGER = datetime.timedelta(hours=1)  # for which a renewed certificate could be valid
 

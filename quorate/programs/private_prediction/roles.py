@@ -29,6 +29,7 @@ from quorate.privacy.private_prediction.shares import KEY_BYTES, Dealer, Holder,
 from quorate.programs.private_prediction.client_inputs import Encoder, announce_schema, prepare_inputs, send_schema
 
 CLIENT, FIRST, SECOND, OWNER = range(4)
+"""The ranks of the client, the two helper servers and the model's owner."""
 RANKS = 4
 
 MODEL, COUNT, KEY, WEIGHTS, DEALT, INPUTS, ROUND, CLASSES = range(1, 9)  # tags
