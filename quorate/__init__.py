@@ -47,9 +47,11 @@ if TYPE_CHECKING:
     from quorate.tasks import Task as Task
     from quorate.tasks.own_training import own_training as own_training
 
+from quorate.core import pickled_paths
 from quorate.core.after_import import call_after_import
 from quorate.core.version import VERSION
 
+pickled_paths.install()
 # A script may load a checkpoint, and with it a loop's clock, before it first calls Quorate.
 call_after_import(
     "torch.distributed.checkpoint",

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from quorate.cli.declarations import Command
-from quorate.cli.runs import log as log
+from quorate.cli.runs import log
 from quorate.core._single_run import single_run
 from quorate.core.errors import QuorateError
 

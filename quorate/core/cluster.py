@@ -17,7 +17,7 @@ from quorate.core.energy_settings import Amount, Currency, Effectiveness, Power,
 from quorate.core.prng import Rand
 from quorate.core.quantities import Rate as Rate
 from quorate.core.quantities import Seconds as Seconds
-from quorate.core.quantities import Size as Size
+from quorate.core.quantities import Size
 from quorate.core.quantities import bytes_per_second as bytes_per_second
 from quorate.core.quantities import operations_per_second as operations_per_second
 from quorate.core.quantities import parse_size as parse_size

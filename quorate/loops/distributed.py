@@ -34,7 +34,6 @@ from quorate.loops._work.work import Work
 from quorate.loops.group._joining import _TIMEOUT, is_distributed, join_processes
 from quorate.loops.group._machine_mesh import list_machines
 from quorate.loops.group.split_batches import ACTIVE
-from quorate.loops.group.split_batches import split_batches as split_batches
 from quorate.loops.group.training_loop import DistributedLoop
 from quorate.loops.script._meshes import find_mesh, require_fully_sharded
 from quorate.loops.script._script_objects import ScriptObjects

@@ -46,8 +46,7 @@ from quorate.programs._auto.loop_report import LoopReport
 from quorate.programs._auto.policy import Choice, Policy
 from quorate.programs._auto.simulated_script import SimulatedScript, run_script
 from quorate.programs._auto.timings import Timings
-from quorate.programs._auto.ways import CHOICE as CHOICE
-from quorate.programs._auto.ways import DIFFERENT_DATA, Way
+from quorate.programs._auto.ways import CHOICE, DIFFERENT_DATA, Way
 from quorate.programs._load_balancing import LOAD, initial_load_state
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.streaming_sgd import streaming_sgd

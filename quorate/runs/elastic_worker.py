@@ -33,7 +33,6 @@ from quorate.exchange.collectives import _list_peer_settings
 from quorate.exchange.outlier_scores import OutlierScores
 from quorate.runs import run_folder
 from quorate.runs._elastic_task import load_elastic_training as load_elastic_training
-from quorate.runs._elastic_task import with_all_data as with_all_data
 from quorate.runs._finishing import FINISHING
 from quorate.runs.open_run import OpenRun, Records, build_program, build_run_exchange
 from quorate.runs.recipe._partitions import divides_at_random

@@ -17,10 +17,8 @@ from quorate.core.devices import find_device, move_model
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.registry import short
 from quorate.runs._model.exports import _example_inputs
-from quorate.runs._model.exports import to_onnx as to_onnx
 from quorate.runs._model.exports import to_pretrained as to_pretrained
 from quorate.runs._model.exports import to_safetensors as to_safetensors
-from quorate.runs._model.exports import to_torch_export as to_torch_export
 from quorate.runs._model.input_shapes import (
     find_class_dimension,
     judge_shapes,

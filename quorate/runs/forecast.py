@@ -25,8 +25,7 @@ from quorate.runs.memory.forecast import forecast_loaded, forecast_unbuilt
 from quorate.runs.memory.shortage import describe_forecast, list_shortages
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.sizes import require_transformer
-from quorate.runs.trace_sums import Forecast as Forecast
-from quorate.runs.trace_sums import NotForecast
+from quorate.runs.trace_sums import Forecast, NotForecast
 from quorate.tasks.data import readable
 from quorate.tasks.data.damaged import DamagedSamples, format_skipped, skipped_facts
 from quorate.tasks.data.samples import WrongType

@@ -20,7 +20,6 @@ from quorate.privacy.differential.ledger import Charge, Ledger
 from quorate.privacy.differential.randomness import Randomness, keyed_stream
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.run_folder import is_over as is_over
 
 LEDGER = "privacy.jsonl"
 _RUN: Final = "privacy_run"  # in `run.json`: the run's name in the ledger

@@ -17,8 +17,7 @@ from quorate.core.errors import DataError
 from quorate.core.files import quote_path, write_atomically
 from quorate.runs._model.input_files import ARRAYS as ARRAYS
 from quorate.runs._model.input_files import read as read
-from quorate.runs._model.input_files import read_for as read_for
-from quorate.runs._model.predictor import Table as Table
+from quorate.runs._model.predictor import Table
 from quorate.runs._model.predictor import as_table as as_table
 from quorate.runs.report.table_file import csv_text
 from quorate.tasks.data.new_rows import NewRows

@@ -17,11 +17,11 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs import auto as auto_module
 from quorate.programs._auto.handover import HandoverNode
 from quorate.programs._auto.timings import Forecaster, Timings
-from quorate.programs._auto.ways import DIFFERENT_DATA, OWN_WEIGHTS, Way
+from quorate.programs._auto.ways import CHOICE, DIFFERENT_DATA, OWN_WEIGHTS, Way
 from quorate.programs._local_steps.planner import (
     Workers,
 )
-from quorate.programs.auto import CHOICE, auto
+from quorate.programs.auto import auto
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.runs.returned_model import model_at_step

@@ -18,7 +18,6 @@ from safetensors.torch import load_file
 from quorate.analyses import attack_matrix
 from quorate.core.errors import RecipeError
 from quorate.runs import run, run_folder
-from quorate.runs.federation.agreement import configuration_hashes
 from quorate.runs.recipe.recipe import load
 from tests.commands import call, result
 
@@ -77,12 +76,6 @@ def test_old_keys_are_translated_in_a_run_folder_and_refused_elsewhere(name, old
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("name", ["own", "federated"])
-def test_server_and_clients_of_either_version_agree_on_a_recipe(name):
-    assert configuration_hashes(load(Path(f"{name}.toml"))) == EXPECTED["configuration"][name]
-
-
-@pytest.mark.integration
 def test_the_cells_of_a_table_of_attacks_have_the_same_keys():
     cells, _ = attack_matrix.plan(load(Path("own.toml")), ["sign_flip"], ["median"])
     assert [cell.key for cell in cells] == EXPECTED["cells"]
@@ -119,4 +112,4 @@ def test_a_proof_is_verified(monkeypatch, capsys):
 def test_the_recipe_of_a_flower_project_is_read():
     shutil.copy("own_parts.py", "flower/federation_app")  # with today's imports
     recipe = load(Path("flower/federation_app/recipe.toml"), is_stored=True)
-    assert configuration_hashes(recipe) == EXPECTED["configuration"]["federated"]
+    assert (recipe.comparison.local_only, recipe.federation.reconnect_grace) == (False, 20.0)

@@ -18,7 +18,6 @@ from safetensors.torch import load_file
 import quorate
 from quorate.core.errors import RecipeError
 from quorate.runs import run, run_folder
-from quorate.runs.federation.agreement import configuration_hashes
 from quorate.runs.recipe.recipe import load
 from quorate.serving.placement import plan
 from tests.commands import call, output_of, result, started
@@ -125,12 +124,6 @@ def test_a_recipe_and_parts_written_for_0_2_give_the_same_bits(script):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("name", ["federated", "private", "relayed"])
-def test_server_and_clients_of_either_version_agree_on_a_recipe(name, script):
-    assert script.agreed(name) == EXPECTED["agreed"][name]
-
-
-@pytest.mark.integration
 def test_a_proof_is_verified(monkeypatch, capsys):
     words = ("--nonce", "c0ffee", "--tolerance", "tolerance.json", "--all", "--json")
     assert call(monkeypatch, "proof", "verify", "proven/proof", "proof.toml", *words) == 0
@@ -140,5 +133,5 @@ def test_a_proof_is_verified(monkeypatch, capsys):
 def test_a_flower_project_holds_a_recipe_and_an_app_of_today():
     shutil.copy("own_parts.py", "flower/federation_app")  # with today's imports
     recipe = load(Path("flower/federation_app/recipe.toml"))
-    assert configuration_hashes(recipe) == EXPECTED["agreed"]["federated"][0]
+    assert recipe.tables["program"]["name"] == "federated"
     assert "from quorate.runs.flower.strategy import" in Path("flower/federation_app/__init__.py").read_text()

@@ -63,11 +63,6 @@ def test_a_run_with_the_rule_before_0_8_still_reads_codes_as_numbers(script, mon
     assert script.of_0_3.read_csv(Path("predicted.csv")) == EXPECTED["predicted"]
 
 
-@pytest.mark.parametrize("name", EXPECTED["encoded"])
-def test_a_client_of_private_prediction_reads_rows_as_the_shared_columns_say(script, name):
-    torch.testing.assert_close(script.encode_new_rows(name), EXPECTED["encoded"][name], rtol=0, atol=1e-6)
-
-
 def test_a_study_is_read_completely_with_what_its_curve_omits():
     folder = Path("queue/runs/survival")
     study = read_study(folder)

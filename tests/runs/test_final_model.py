@@ -13,6 +13,7 @@ from torch import nn
 from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.runs import final_model, run_folder
 from quorate.runs import run as runs
+from quorate.runs._model import exports
 from quorate.runs.recipe.recipe import load, resolve
 from quorate.tasks import Task, own_loss
 from quorate.tasks.digits import digits
@@ -176,7 +177,7 @@ def test_a_model_that_passes_on_its_arguments_is_exported(tmp_path, named):
     rows = [dict(zip(names, (torch.randn(3), torch.randn(2), 1), strict=True)) for _ in range(5)]
     data = rows if named else [tuple(row.values()) for row in rows]
     final = final_model.Final(Wrapped().eval(), Task(Wrapped, nn.functional.cross_entropy, data, data), tmp_path, None)
-    program = torch.export.load(final_model.to_torch_export(final, tmp_path / "model.pt2")).module()
+    program = torch.export.load(exports.to_torch_export(final, tmp_path / "model.pt2")).module()
     x, _ = next(final.task.test.batches(5))
     found = program(**x) if named else program(*x)
     assert torch.allclose(found, final.module(**x) if named else final.module(*x))
@@ -300,7 +301,7 @@ def test_a_language_model_is_exported_and_predicts_a_token_at_each_place(tmp_pat
     samples = [{"input_ids": torch.tensor([i, 1, 2]), "attention_mask": torch.ones(3), "labels": i} for i in range(4)]
     samples = [each | {"labels": each["input_ids"]} for each in samples]
     final = final_model.Final(Texts().eval(), Task(Texts, own_loss, samples, samples), tmp_path, None)
-    program = torch.export.load(final_model.to_torch_export(final, tmp_path / "model.pt2")).module()
+    program = torch.export.load(exports.to_torch_export(final, tmp_path / "model.pt2")).module()
     x = {"input_ids": torch.tensor([[3, 1, 2]] * 5), "attention_mask": torch.ones(5, 3)}
     expected = final.module(**x).logits
     assert torch.equal(program(**x), expected)

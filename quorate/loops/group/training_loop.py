@@ -300,4 +300,4 @@ class DistributedLoop(Loop):
 
 
 Driven = DistributedLoop
-"""An alias of `DistributedLoop`, for compatibility."""
+"""Another name of `DistributedLoop`, which the manual lists."""

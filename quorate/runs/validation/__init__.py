@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from quorate.core.errors import RecipeError
 from quorate.runs.validation._requests import has_study as has_study
-from quorate.runs.validation._requests import is_trained as is_trained
 from quorate.runs.validation._requests import trains_folds as trains_folds
 
 if TYPE_CHECKING:

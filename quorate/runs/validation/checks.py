@@ -16,7 +16,7 @@ from quorate.federated.folds import Fold, FoldRows, list_designs
 from quorate.federated.statistics.records import find_schema
 from quorate.runs.recipe.recipe import Recipe, check
 from quorate.runs.validation._requests import trains_folds
-from quorate.runs.validation._settings import check_settings as check_settings
+from quorate.runs.validation._settings import check_settings
 from quorate.runs.validation._settings import find_lack_of_sites as find_lack_of_sites
 from quorate.runs.validation.owners import MAX_SITES, count_owners, count_workers, divide_by_owner, remove_fold
 from quorate.tasks.data import CompactData, Data

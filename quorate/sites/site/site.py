@@ -38,7 +38,6 @@ from quorate.sites._disclosure.requests.plan_approvals import (
     save_approval,
 )
 from quorate.sites.site.records import Spent as Spent
-from quorate.sites.site.records import State as State
 from quorate.sites.site.records import Training as Training
 from quorate.sites.site.rules import DELTA
 

@@ -11,7 +11,6 @@ from scipy.special import gammaln, xlogy
 from quorate.statistics import Arrays, Contribution, Shapes
 from quorate.statistics._disclosure.answers.first_round import FirstRound, FirstRoundView
 from quorate.statistics._disclosure.answers.gate import GatedStatistic
-from quorate.statistics._disclosure.answers.model_rows import MAX_COEFFICIENT as MAX_COEFFICIENT
 from quorate.statistics._disclosure.answers.model_rows import ModelRows, ModelView
 from quorate.statistics._disclosure.answers.model_rows import limit_coefficients as limit_coefficients
 from quorate.statistics.regression.design import Design

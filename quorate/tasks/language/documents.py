@@ -29,10 +29,8 @@ from quorate.tasks.language.formats import (
     list_unread,
     read_content,
 )
-from quorate.tasks.language.messages import MESSAGES as MESSAGES
+from quorate.tasks.language.messages import MESSAGES, _NonTextPart, parse_nested
 from quorate.tasks.language.messages import Message as Message
-from quorate.tasks.language.messages import _NonTextPart, parse_nested
-from quorate.tasks.language.messages import parse_messages as parse_messages
 from quorate.tasks.language.records import JSON, NESTED, Record, format_suffix, read_records
 from quorate.tasks.language.remarks import Remarks
 from quorate.tasks.readers import require_folder

@@ -13,8 +13,7 @@ import numpy as np
 from quorate.tasks.language.chat_template import Answer, ChatTemplate, WrittenChat, common_prefix_length
 from quorate.tasks.language.formats import Chat, Tokenized
 from quorate.tasks.language.long_texts import encode_in_windows
-from quorate.tasks.language.messages import ANSWERS as ANSWERS
-from quorate.tasks.language.messages import REASONING, Message, UnsupportedChat
+from quorate.tasks.language.messages import ANSWERS, REASONING, Message, UnsupportedChat
 from quorate.tasks.language.tool_calls import ToolCallParser
 
 _PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]

@@ -18,7 +18,7 @@ from quorate.tasks.columns._derived_choice import Distribution, add_derived, dro
 from quorate.tasks.columns._holidays import find_holidays
 from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import Feature, _choose_dtype, list_assumptions
-from quorate.tasks.data._test_share import TEST_SHARE as TEST_SHARE
+from quorate.tasks.data._test_share import TEST_SHARE
 from quorate.tasks.data._training_facts import get_training_facts
 from quorate.tasks.data.absent import absent
 from quorate.tasks.data.split_options import get_split_options

@@ -13,17 +13,17 @@ from quorate.core.messages import MessageProperties, Visibility, require
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
-from quorate.exchange import Exchange
 from quorate.exchange.aggregators import needs, withstands
 from quorate.exchange.codecs import Plain
+from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Neighbors
 from quorate.programs import Plan, with_plan
 from quorate.tasks import Data, Task, accuracy
-from quorate.training import Training
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods import Period, stateful
+from quorate.training.training import Training
 
 
 class Center(nn.Module):

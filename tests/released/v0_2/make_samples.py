@@ -9,7 +9,6 @@ from pathlib import Path
 
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation import client, server
-from quorate.runs.federation.agreement import configuration_hashes, fingerprints
 from quorate.runs.federation.relayed import relayed_client, relayed_server
 from quorate.runs.recipe.recipe import resolve
 
@@ -27,12 +26,6 @@ RECIPES = {
         "comparison": {"local_only": False, "pooled": False},
         "record": {"metrics": 1, "evaluate": 1, "checkpoint": 2, "commitments": "replies"},
         "federation": {"reconnect": 0.02, "reconnect_most": 0.2},
-    },
-    "private": {
-        "program": {"name": "federated", "rounds": 6, "cohort": 2, "epochs": 1},
-        "selection": {"name": "poisson"},
-        "comparison": {"clients": 0},
-        "privacy": {"clip_norm": 4.0, "noise_multiplier": 2.0, "ledger": "privacy.jsonl"},
     },
     "relayed": {
         "workers": 3,
@@ -57,13 +50,6 @@ def recipe(name: str):
     if "rounds" not in whole["program"]:
         whole["program"] = {"steps": 12, "batch": 8} | whole["program"]
     return resolve(whole, name, Path())
-
-
-def agreed(name: str) -> list[dict]:
-    """Return what server and clients compare of a recipe, without its files."""
-    chosen = recipe(name)
-    settings = {key: each for key, each in fingerprints(chosen).items() if not key.startswith("file ")}
-    return [configuration_hashes(chosen), settings]
 
 
 async def federation(where: Path, name: str) -> str:

@@ -27,7 +27,6 @@ import quorate
 from quorate.core._release_rules import ReleaseRules
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import load
-from quorate.serving.private.table_schema import describe_table, read_table
 from quorate.sites.queue.entries import Queue
 
 HERE = Path(__file__).resolve().parent
@@ -97,22 +96,13 @@ def write_inputs() -> None:
     run_command(f"federation invite net fleet --members 8 --out fleet.json --days {DAYS}")
 
 
-def encode_new_rows(name: str) -> list[list[float]]:
-    """Return the inputs that a client of private prediction makes of `new.csv`, by the columns that a run shares."""
-    return read_table(Path("new.csv"), Path(f"{name}-columns.json").read_bytes()).x.tolist()
-
-
 def record_readings(scratch: Path) -> dict:
-    """Train with the reading of 0.7, as a site does if its server has 0.7; write the shared columns of both runs."""
+    """Train with the reading of 0.7, as a site does if its server has 0.7; return its predictions."""
     recipe = replace(load(Path("recipes/earlier_reading.toml")), run_rules=ReleaseRules(before_0_8=True))
     run.simulate(recipe, recipe.workers, Path("earlier_reading"), Path("sites"))
     shutil.rmtree("earlier_reading/checkpoints", ignore_errors=True)
     run_command(f"predict earlier_reading new.csv --out {scratch}/predicted.csv")
-    for name in SIMULATED:
-        task = run_folder.read_run_recipe(Path(name)).task(Path("sites"))
-        Path(f"{name}-columns.json").write_bytes(describe_table(task))
-    encoded = {name: encode_new_rows(name) for name in SIMULATED}
-    return {"predicted": of_0_3.read_csv(scratch / "predicted.csv"), "encoded": encoded}
+    return {"predicted": of_0_3.read_csv(scratch / "predicted.csv")}
 
 
 def run_group(script: str, action: str, nodes: int = 2, processes: int = 1) -> dict:
