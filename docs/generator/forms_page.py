@@ -16,13 +16,14 @@ from PIL import Image
 
 from quorate.tasks import images
 from quorate.tasks.columns import MISSING, layout, workbooks
-from quorate.tasks.columns.delimited import SEPARATORS
 from quorate.tasks.columns.files import read
 from quorate.tasks.columns.kinds import parse_columns
 from quorate.tasks.columns.written import read_dates, read_numbers
+from quorate.tasks.readers.dialect import SEPARATORS
 
 _NUMBERS = (
     *("1625.18", "1,625.18", "1625,18", "1.625,18", "1'625.18", "1\u2019625,18", "1 625,18", "1.62518e3"),
+    "\uff11\uff16\uff12\uff15\uff0e\uff11\uff18",
     *("-5", "\u22125", "- 5", "(5)", "5-", "12 %", "12%", "\u20ac 12", "12 \u20ac", "12 mg", "EUR 12", "$12"),
     *("$(5)", "(5 %)", "US$12", "CHF 12.-", "12 sq ft", "$12/mo"),
 )
@@ -92,6 +93,7 @@ def _files() -> list[tuple[str, str, str]]:
         ("table", _suffixes((".dta", ".sav", ".zsav", ".sas7bdat", ".xpt")), "with labels; needs the extra `studies`"),
         ("encoding", ", ".join(_ENCODINGS), "it is written"),
         ("encoding", "any other", f"Windows-1252, with a note ({guessed}), or as `encoding` says, such as `cp1250`"),
+        ("encoding", "partly UTF-8, and partly not", "refused, with the first line that is not"),
         (
             "separator",
             ", ".join(_SHOWN[each] for each in SEPARATORS),
@@ -130,6 +132,8 @@ def _columns() -> list[tuple[str, str, str]]:
             "missing, unless the other categories or `not_missing` show that it is one",
         ),
         ("category", "`yes`, `Yes`, `YES`", _category(["yes"] * 3 + ["Yes", "YES"])),
+        ("category", "`no`, and in full width `\uff4e\uff4f`", _category(["no", "no", "\uff4e\uff4f"])),
+        ("category", "`\u00e9` as one character, or as two", _category(["\u00e9", "e\u0301"])),
         ("category", "`term`, `term.`", _category(["term", "term", "term."])),
         ("category", "`None` beside `Mild`", _category(["None", "Mild"])),
         ("category", "`1_female`, `2_male`", _category(["1_female", "2_male"])),
@@ -148,7 +152,11 @@ def _others() -> list[tuple[str, str, str]]:
             _suffixes(images.SUFFIXES),
             "colours, or grey; upright, scaled by the shorter side and cut to a square",
         ),
-        ("text", "a column of a table, or `.txt` files in UTF-8 or Windows-1252", "words and signs, and pairs of them"),
+        (
+            "text",
+            "a column of a table, or `.txt` files in Unicode or Windows-1252",
+            "words and signs, and pairs of them",
+        ),
     ]
 
 
@@ -176,7 +184,7 @@ def _category(cells: list[str]) -> str:
     """Return the categories of a column."""
     with TemporaryDirectory() as folder:
         path = Path(folder) / "table.csv"
-        path.write_text("\n".join(["a;b", *(f"{each};x y" for each in cells)]))
+        path.write_text("\n".join(["a;b", *(f"{each};x y" for each in cells)]), encoding="utf-8")
         column = parse_columns(read(path), {}, "")["a"]
     if column.kind != "category":
         raise ValueError(f"{cells} are no longer categories")

@@ -41,7 +41,7 @@ TOML_BYTES = 1 << 23
 TOML_KEYS = 500_000
 """Maximum number of keys in a TOML text; each part of a dotted key counts."""
 NESTING = 100
-"""Maximum nesting depth of tables and lists in TOML, and of columns in Parquet."""
+"""Maximum nesting depth of tables and lists in TOML. pyarrow has the same limit for columns in Parquet."""
 WORKERS = 1_000_000
 THREADS = 4096
 LAYERS = 1000

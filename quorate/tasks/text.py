@@ -7,6 +7,7 @@ classification", EACL 2017.
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import unicodedata
@@ -28,7 +29,7 @@ from quorate.tasks import Data, Task, TaskProperties
 from quorate.tasks._preprocessing import Preprocessing
 from quorate.tasks._signature import get_fitted
 from quorate.tasks.columns import ByName, measures
-from quorate.tasks.columns._earlier_runs import began_before_0_6
+from quorate.tasks.columns._earlier_runs import began_before_0_6, began_before_0_10
 from quorate.tasks.columns._trained import TrainedColumns
 from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels, list_assumptions
 from quorate.tasks.columns.kinds import Column
@@ -43,7 +44,7 @@ from quorate.tasks.data.samples import subset
 from quorate.tasks.data_gate.column_rules import SITE
 from quorate.tasks.models import own_model
 from quorate.tasks.readers import open_file
-from quorate.tasks.readers.texts import is_mostly_utf8
+from quorate.tasks.readers.texts import convert_to_utf8, detect_8_bit_encoding, detect_encoding
 
 _ROWS = 1 << 15  # of the table of vectors, which words share by their hashes
 _MARKS = "".join(letter for letter in map(chr, range(0x300, 0x10000)) if unicodedata.category(letter)[0] == "M")
@@ -253,7 +254,7 @@ def _read_table_texts(
 
 
 def _read_folder_texts(data: Path | None, folder: str) -> _Texts:
-    """Read labelled texts from `.txt` files in a folder per class, as UTF-8 or else Windows-1252."""
+    """Read labelled texts from `.txt` files in a folder per class."""
     files = list_class_folders(data, folder, (".txt",))
     return _Texts([_read_text_file(path) for path in files.paths], files.labels, files.notes)
 
@@ -261,10 +262,8 @@ def _read_folder_texts(data: Path | None, folder: str) -> _Texts:
 def _read_text_file(path: Path) -> str:
     with open_file(path) as file:
         raw = file.read(_LONGEST)
-    try:
-        return raw.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        return raw.decode("utf-8-sig" if is_mostly_utf8(raw) else "cp1252", "replace")
+    detect = detect_8_bit_encoding if began_before_0_10() else detect_encoding
+    return convert_to_utf8(raw, detect(io.BytesIO(raw))).content.decode()
 
 
 def hash_words(text: str) -> list[int]:

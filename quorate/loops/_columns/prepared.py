@@ -15,17 +15,21 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.core.files import write_atomically
 from quorate.loops._columns.request import Request
-from quorate.loops._columns.tables import Table
+from quorate.loops._columns.tables import Table, match_spellings
 from quorate.loops._columns.terms import Statistics
 from quorate.loops._script_warnings import warn_in_script
 
 
 class Preparation(BaseModel):
-    """The content of `columns.json`."""
+    """The content of `columns.json`.
+
+    Args:
+        format: 1 for a file of version 0.9, whose categories match only as they are spelt, and not in another width.
+    """
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 
-    format: Literal[1] = 1
+    format: Literal[1, 2] = 2
     request: Request
     statistics: Statistics
 
@@ -120,6 +124,8 @@ class PreparedColumns:
         """Return each row's place among some categories; -1 if it has none of them."""
         places = {name: place for place, name in enumerate(categories)}
         values = table.read_categories(column)
+        if self._preparation.format > 1:
+            values = match_spellings(values, categories)
         others = [each for each in values if each is not None and each not in places]
         if others and column != self._target:
             warn_in_script(

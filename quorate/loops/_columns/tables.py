@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from math import nan
 from numbers import Real
 from typing import Any
@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from quorate.core.errors import DataError, suggestion
+from quorate.core.unicode_forms import normalize_text
 
 LARGEST = 1e30
 
@@ -51,6 +52,14 @@ def name_category(value: Any) -> str | None:
     return str(value)
 
 
+def match_spellings(values: Sequence[str | None], names: Collection[str]) -> list[str | None]:
+    """Replace each value by the name that differs from it only in its letters' widths or its accents' encoding."""
+    normal = {normalize_text(name): name for name in names}
+    others = {each for each in values if each is not None}.difference(names)
+    meant = {each: normal.get(normalize_text(each), each) for each in others}
+    return [None if each is None else meant.get(each, each) for each in values]
+
+
 class Table:
     """A party's table."""
 
@@ -62,9 +71,11 @@ class Table:
         """Known once a column has been read."""
 
     def _get(self, name: str) -> Any:
-        if name not in self._keys:
+        heading = name if name in self._keys else match_spellings([name], self._keys)[0]
+        if heading not in self._keys:
             raise DataError(f"the table has no column `{name}`", suggestion(name, list(self._keys)))
-        column = self._table[:, self._keys[name]] if self._is_array else self._table[self._keys[name]]
+        key = self._keys[heading]
+        column = self._table[:, key] if self._is_array else self._table[key]
         if self.rows not in (None, len(column)):
             raise DataError(f"`{name}` has {len(column):,} rows, but the other columns have {self.rows:,}")
         self.rows = len(column)
@@ -92,7 +103,7 @@ def _read_number(column: str, row: int, value: Any) -> float:
     if _is_missing(value):
         return nan
     try:
-        return float(value)
+        return float(normalize_text(value) if isinstance(value, str) else value)
     except (TypeError, ValueError):
         problem = f"`{column}` is numeric, but has {value!r:.40} in row {row}"
         if not isinstance(value, str):

@@ -11,8 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from quorate.core.digests import digest_of_json
+from quorate.core.unicode_forms import normalize_text
 from quorate.loops._columns.request import Request
-from quorate.loops._columns.tables import Table
+from quorate.loops._columns.tables import Table, match_spellings
 
 Words = NDArray[np.int64]
 Category = tuple[int, str]
@@ -86,9 +87,11 @@ def read_columns(table: Table, request: Request, warn: Callable[[str], None]) ->
         numbers[name] = values
     categories = {}
     for name, listed in request.categorical.items():
-        categories[name] = table.read_categories(name)
-        if listed is not None:
-            categories[name] = _keep_listed(name, categories[name], listed, warn)
+        texts = table.read_categories(name)
+        if listed is None:  # all parties must give a category the same name
+            categories[name] = [None if each is None else normalize_text(each) for each in texts]
+        else:
+            categories[name] = _keep_listed(name, match_spellings(texts, listed), listed, warn)
     return OwnColumns(table.rows or 0, numbers, categories)
 
 

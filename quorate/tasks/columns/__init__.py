@@ -18,6 +18,7 @@ from torch import Tensor
 from quorate.core._library_versions import require_supported
 from quorate.core.errors import DataError, suggestion
 from quorate.tasks.columns._variables import Variable
+from quorate.tasks.columns.spellings import is_among
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers.tables import normalize_name as normalize_name
 
@@ -118,7 +119,7 @@ class Cells:
         """Return a copy in which the given missing-value markers, such as "None", are restored as ordinary text."""
         if self.markers is None or not markers:
             return self
-        texts = self.markers.set(~self.markers.is_in(list(markers)).fill_null(False), None)
+        texts = self.markers.set(~is_among(self.markers, markers), None)
         return replace(self, text=self.text.cast(pl.String).fill_null(texts))
 
     def as_text(self) -> pl.Series:

@@ -9,6 +9,7 @@ import polars as pl
 
 from quorate.tasks.columns import Cells
 from quorate.tasks.columns.settings import toml_key
+from quorate.tasks.columns.spellings import normalize_cell
 from quorate.tasks.columns.written import _CELL, _SIGNS
 
 _SIGN = r"^(?:[<>\uff1c\uff1e]\s?(?:/?=)?|=[<>]|[\u2264-\u2267\u2a7d\u2a7e])\s*"
@@ -68,4 +69,4 @@ def _is_number(text: pl.Series) -> pl.Series:
 
 
 def _drop_blanks(text: str) -> str:
-    return "".join(text.split())
+    return "".join(normalize_cell(text).split())

@@ -16,8 +16,9 @@ from pathlib import Path
 from quorate.core.errors import DataError
 from quorate.tasks.columns._earlier_runs import began_before_0_5
 from quorate.tasks.columns.layout import is_total
-from quorate.tasks.readers import LIMIT, open_content, open_file
-from quorate.tasks.readers.lines import detect_encoding
+from quorate.tasks.readers import open_content, open_file
+from quorate.tasks.readers.dialect import split_rows
+from quorate.tasks.readers.lines import find_unicode_form, open_text
 
 _BLOCK = 1 << 20  # bytes
 _END = "\ud800"  # a line that is appended to the file; no decoded text has it
@@ -34,18 +35,12 @@ def require_complete(path: Path, encoding: str, separator: str, width: int, skip
     if began_before_0_5() or _ends_with_line_break(path):
         return
     with open_content(path) as file:
-        encoding = encoding or detect_encoding(file.read(4))
+        encoding = encoding or find_unicode_form(file.read(4))
     last = _read_last_line(path, encoding)
     if not last or _is_full_row(last, separator, width):
         return
-    with open_content(path) as file:
-        text = io.TextIOWrapper(file, encoding, "replace")
-        limit = csv.field_size_limit(min(LIMIT, 2**31 - 1))
-        try:
-            _require_last_row(path, text, separator, width, skipped)
-        finally:
-            csv.field_size_limit(limit)
-            text.detach()  # the context closes the file
+    with open_text(path, encoding, "replace") as text:
+        _require_last_row(path, text, separator, width, skipped)
 
 
 def _ends_with_line_break(path: Path) -> bool:
@@ -77,14 +72,14 @@ def _read_last_line(path: Path, encoding: str) -> str:
 def _is_full_row(line: str, separator: str, width: int) -> bool:
     """Return whether a line has a cell for each column, and closes its quotations."""
     try:
-        return len(next(csv.reader([line], delimiter=separator, skipinitialspace=True, strict=True))) >= width
+        return len(next(split_rows([line], separator, strict=True))) >= width
     except csv.Error:
         return False
 
 
 def _require_last_row(path: Path, lines: Iterable[str], separator: str, width: int, skipped: int) -> None:
     """Raise if the last row leaves a quotation open, or is shorter than all others and is no total or note."""
-    reader = csv.reader(chain(lines, [_END]), delimiter=separator, skipinitialspace=True)
+    reader = split_rows(chain(lines, [_END]), separator)
     fewest = width  # some programs leave out the empty cells at the end of each row
     longest_phrase = 0
     is_short = False

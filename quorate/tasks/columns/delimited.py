@@ -1,12 +1,11 @@
 """Reads delimited text files, whose cells are separated by commas, semicolons, tabs or vertical bars.
 
-Polars reads all cells as text. Files that it rejects, e.g. for a lone quotation mark in a cell, are read by Python's
-`csv`.
+Polars reads all cells as text. It rejects a lone quotation mark as in `12" screen`, a blank before a quoted cell, and
+further separators at the end of a row. People's files have these, so Python's `csv` reads such files.
 """
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import re
@@ -18,21 +17,23 @@ from pathlib import Path
 from typing import Any
 
 import polars as pl
-from clevercsv.detect import Detector
 
 from quorate.core import limits
 from quorate.core._library_versions import is_older
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
+from quorate.tasks.columns._earlier_runs import began_before_0_10
 from quorate.tasks.columns._new_rows import is_reading_new_rows
 from quorate.tasks.columns._notes import NO_HEADER
 from quorate.tasks.columns._truncation import require_complete
-from quorate.tasks.columns.layout import SAMPLE, find_header
+from quorate.tasks.columns.layout import find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_content, open_file
+from quorate.tasks.readers.dialect import SAMPLE, SEPARATORS, detect_separator, find_stated_separator, split_rows
 from quorate.tasks.readers.expansion import require_gzip_expansion
-from quorate.tasks.readers.lines import detect_encoding, refuse_other_formats
-from quorate.tasks.readers.tables import SEPARATORS as SEPARATORS
+from quorate.tasks.readers.lines import UTF_8, open_text, refuse_other_formats
+from quorate.tasks.readers.texts import WINDOWS, detect_encoding, has_utf8_letters, read_pieces
 
+MIXED_ENCODINGS = "correct the damaged cells, and save the file as UTF-8; or name its `encoding`, such as cp1252"
 _START = limits.HEADER_CHARACTERS  # characters in which header and separator are found
 _BLOCK = 1 << 20  # bytes
 _LETTERS = re.compile(r"\w*[^\W\x00-\x7f]\w*")
@@ -42,8 +43,7 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
     """Read a table from a delimited text file, which may be gzip-compressed.
 
     Args:
-        encoding: the file's text encoding; "": detect it from the byte-order mark, or try UTF-8 and then Windows-1252
-            (with a note).
+        encoding: the file's text encoding; "": detect it, with a note if it is Windows-1252.
         names: the names of all columns, for a file that may have no header.
 
     Raises:
@@ -52,15 +52,15 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
     """
     lines = count_lines(path)
     is_new = is_reading_new_rows()
-    found, notes = _detect_encoding(path, encoding)
+    found, notes = (encoding, []) if encoding else _choose_encoding(path)
     try:
         start = _read_text(path, found, _START)
         if len(start) == _START and "\n" not in start:
             raise _header_too_long_error(path)
         limits.require_columns(path, _count_columns(start))
-        named = re.match(r'"?sep=([^"\n])', start)
-        separator = named[1] if named else _detect_separator(start)
-        numbered = list(islice(_parse_rows(path, start, separator), int(bool(named)), SAMPLE))
+        separator = detect_separator(start)
+        stated = int(bool(find_stated_separator(start)))  # lines that state it
+        numbered = list(islice(_parse_rows(path, start, separator), stated, SAMPLE))
         first = [[cell.strip() for cell in row] for _, row in numbered]
         header = find_header(first, names)
         if not header.names:
@@ -68,7 +68,7 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
         if len(start) == _START and header.first >= len(numbered) < SAMPLE - 1:
             raise _header_too_long_error(path)
         require_rows(path, lines, len(header.names), separator, found)
-        begin = header.first + int(bool(named))
+        begin = header.first + stated
         require_complete(path, encoding, separator, len(header.names), begin)
         skipped = numbered[header.first][0] - 1 if header.first < len(numbered) else start.count("\n") + 1
         frame = _read_with_polars(path, found, separator, len(header.names), skipped)
@@ -163,14 +163,8 @@ def require_rows(path: Path, lines: int, columns: int, separator: str, encoding:
         DataError: if the table exceeds a limit.
     """
     if lines > (most := limits.most_rows(path, columns)) and _has_quotes(path):  # cells may hold line breaks
-        with open_content(path) as file, suppress(csv.Error):
-            text = io.TextIOWrapper(file, encoding, "replace")
-            limit = csv.field_size_limit(min(LIMIT, 2**31 - 1))
-            try:
-                lines = sum(1 for _ in islice(csv.reader(text, delimiter=separator, skipinitialspace=True), most + 1))
-            finally:
-                csv.field_size_limit(limit)
-                text.detach()  # the context closes the file
+        with open_text(path, encoding, "replace") as text, suppress(csv.Error):
+            lines = sum(1 for _ in islice(split_rows(text, separator), most + 1))
     limits.require_table(path, lines, columns)
 
 
@@ -182,16 +176,13 @@ def _has_quotes(path: Path) -> bool:
 
 def _read_text(path: Path, encoding: str, most: int = -1) -> str:
     """Return the first `most` characters of a file (all if -1), with line endings converted to Unix style."""
-    with open_content(path) as file:
-        text = io.TextIOWrapper(file, encoding, newline=None)
-        found = text.read(most)
-        text.detach()  # the context closes the file
-        return found
+    with open_text(path, encoding) as text:
+        return text.read(most)
 
 
 def _parse_rows(path: Path, text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
     """Parse delimited text, and yield (number of the first line, cells) for each row."""
-    begin, reader = 1, csv.reader(io.StringIO(text), delimiter=separator, skipinitialspace=True)
+    begin, reader = 1, split_rows(io.StringIO(text), separator)
     try:
         for row in reader:
             yield begin, row
@@ -200,40 +191,36 @@ def _parse_rows(path: Path, text: str, separator: str) -> Iterator[tuple[int, li
         raise DataError(f"`{path}`: line {begin} can't be read: {error}", DAMAGED) from error
 
 
-def _detect_encoding(path: Path, given: str) -> tuple[str, list[str]]:
-    """Return the encoding of a file, and a note if it was guessed."""
+def _choose_encoding(path: Path) -> tuple[str, list[str]]:
+    """Return the encoding of a file, and a note if it is Windows-1252."""
     with open_content(path) as file:
-        start = file.read(_BLOCK)
-        found = given or detect_encoding(start[:4])
-        decoder = codecs.getincrementaldecoder("utf-8")()
-        with_letters = b""
-        try:
-            while start:
-                if not start.isascii():
-                    with_letters = with_letters or start
-                    if found == "utf-8-sig":
-                        decoder.decode(start)
-                start = file.read(_BLOCK)
-            decoder.decode(b"", final=True)
-        except UnicodeDecodeError:
-            words = list(dict.fromkeys(_LETTERS.findall(with_letters.decode("cp1252", "replace"))))[:3]
-            return "cp1252", [f"read as Windows-1252, with {', '.join(f'`{word}`' for word in words)}"]
-    return found, []
+        found = detect_encoding(file)
+        if found != WINDOWS:
+            return found, []
+        file.seek(0)
+        if not began_before_0_10() and has_utf8_letters(file):
+            _require_utf8(path)
+        file.seek(0)
+        letters = next(each for each in read_pieces(file) if not each.isascii()).decode(WINDOWS, "replace")
+    words = list(dict.fromkeys(_LETTERS.findall(letters)))[:3]
+    return WINDOWS, [f"read as Windows-1252, with {', '.join(f'`{word}`' for word in words)}"]
 
 
-def _detect_separator(start: str) -> str:
-    """Detect the cell separator from the start of a file; a single-column table gets the default one."""
-    sample = "".join(start.splitlines(keepends=True)[:SAMPLE]).replace("\0", "")
-    if not any(each in sample for each in SEPARATORS[1:]):
-        return SEPARATORS[0]
-    dialect = Detector().detect(sample, delimiters=list(SEPARATORS))
-    return dialect.delimiter or "," if dialect else ","
+def _require_utf8(path: Path) -> None:
+    """Refuse the first line that is not UTF-8. `require_complete` reports a file that ends within a character."""
+    with open_text(path, UTF_8, "surrogateescape") as text:
+        for number, line in enumerate(text, 1):
+            if byte := re.search("[\udc80-\udcff](?![\udc80-\udcbf]{0,2}\\Z)", line):
+                raise DataError(
+                    f"`{path}` is partly UTF-8, but line {number} is not: byte {ord(byte[0]) & 0xFF:#04x}",
+                    MIXED_ENCODINGS,
+                )
 
 
 def _read_with_polars(path: Path, encoding: str, separator: str, width: int, skipped: int) -> pl.DataFrame | None:
     """Read all cells as text with polars; None if polars rejects the file, or a row has too many cells."""
     names = [str(place) for place in range(width + 1)]
-    plain = encoding == "utf-8-sig"
+    plain = encoding == UTF_8
     if plain:
         with open_file(path) as file:
             plain = file.read(2) != b"\x1f\x8b" and b"\r" not in file.read(_BLOCK).replace(b"\r\n", b"")

@@ -25,7 +25,7 @@ from quorate.tasks.columns._derived import compute_derived, count_derived, limit
 from quorate.tasks.columns._order import restrict_order
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint, suggest_values_setting, toml_key
-from quorate.tasks.columns.spellings import find_similar, fold_spelling
+from quorate.tasks.columns.spellings import find_similar, fold_spelling, normalize_cell, normalize_cells
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.data_gate._uses import require_countable, require_no_key
 from quorate.tasks.readers.lines import excerpt
@@ -411,6 +411,9 @@ def lookup_indices(texts: pl.Series, places: Mapping[str, int], others: int | No
     known = dict(zip(normalize_spellings(pl.Series(list(places), dtype=pl.String)), places.values(), strict=True))
     unknown = texts.filter(found.is_null()).drop_nulls().unique()
     meant = normalize_spellings(unknown).replace_strict(known, default=others, return_dtype=pl.Int64)
+    # If `a` and `A` are two categories, a full-width `A` is the second.
+    with_case = {normalize_cell(name): place for name, place in places.items()}
+    meant = normalize_cells(unknown).replace_strict(with_case, default=None, return_dtype=pl.Int64).fill_null(meant)
     every = {**places, **dict(zip(unknown, meant, strict=True))}
     return texts.replace_strict(every, default=None, return_dtype=pl.Int64)
 

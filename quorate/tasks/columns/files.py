@@ -20,7 +20,7 @@ from quorate.tasks.columns._readstat import FORMATS, read_labelled
 from quorate.tasks.columns._variables import Variable
 from quorate.tasks.columns.delimited import read_delimited
 from quorate.tasks.columns.layout import Locate, find_header
-from quorate.tasks.columns.parquet_footer import read_sizes
+from quorate.tasks.columns.spellings import normalize_cells
 from quorate.tasks.columns.workbooks import SUFFIXES, read_workbook
 from quorate.tasks.columns.written import unambiguous_numbers
 from quorate.tasks.readers import DAMAGED, open_file, out_of_memory
@@ -164,8 +164,9 @@ def _read_arrow(path: Path, file: BinaryIO) -> pl.DataFrame:
 
 def _require_parquet_sizes(path: Path, file: BinaryIO) -> Mapping[str, pl.DataType]:
     """Check a Parquet file's declared sizes against the limits, rewind it, and return its schema."""
-    size, declared = file.seek(0, os.SEEK_END), read_sizes(path, file)
-    limits.require_expansion(path, declared.decompressed, size)
+    rows, decompressed = _read_parquet_sizes(path, file)
+    limits.require_expansion(path, decompressed, file.seek(0, os.SEEK_END))
+    file.seek(0)
     # polars would panic at a time zone such as `+05:30`. Timestamps are stored in UTC, so the zone is not needed.
     os.environ.setdefault("POLARS_IGNORE_TIMEZONE_PARSE_ERROR", "1")
     try:
@@ -175,9 +176,30 @@ def _require_parquet_sizes(path: Path, file: BinaryIO) -> Mapping[str, pl.DataTy
             f"`{path}` is not a valid Parquet file, or has a type that polars lacks, such as Arrow's list view",
             "save it again without such columns",
         ) from error
-    limits.require_table(path, declared.rows, len(schema))
+    limits.require_table(path, rows, len(schema))
     file.seek(0)
     return schema
+
+
+def _read_parquet_sizes(path: Path, file: BinaryIO) -> tuple[int, int]:
+    """Return the rows and the decompressed bytes that a Parquet file's footer declares, which polars does not tell.
+
+    pyarrow also refuses a schema that is nested so deeply that polars would overflow its stack.
+    """
+    import pyarrow
+    import pyarrow.parquet
+
+    try:
+        footer = pyarrow.parquet.read_metadata(file)
+        groups = [footer.row_group(each) for each in range(footer.num_row_groups)]
+        rows = [group.num_rows for group in groups]
+        # Not the sum of the columns' sizes: `group.column` aborts the process if its part of the footer is damaged.
+        sizes = [group.total_byte_size for group in groups]
+    except (pyarrow.ArrowException, OSError, ValueError) as error:
+        raise DataError(f"`{path}` is not a valid Parquet file: {str(error)[:200]}", DAMAGED) from error
+    if min([footer.num_rows, *rows, *sizes]) < 0:  # which would offset the others
+        raise DataError(f"`{path}` is not a valid Parquet file: its footer has a negative size", DAMAGED)
+    return max(footer.num_rows, sum(rows)), sum(sizes)
 
 
 def _read_columns(path: Path, file: BinaryIO) -> dict[str, pl.Series]:
@@ -300,5 +322,5 @@ def _has_low_cardinality(text: pl.Series) -> bool:
 def clean_texts(text: pl.Series) -> pl.Series:
     """Strip whitespace from the texts, and replace missing-value markers such as `NA` by null."""
     text = text.str.strip_chars()
-    missing = text.str.contains(MISSING).fill_null(False)
+    missing = normalize_cells(text).str.contains(MISSING).fill_null(False)
     return text.set(missing, None) if missing.any() else text

@@ -25,7 +25,7 @@ from quorate.tasks.columns._value_labels import apply_labels, format_labels
 from quorate.tasks.columns._variables import join_first, summarize_notes
 from quorate.tasks.columns.codes import has_codes, has_labelled_codes, is_singular_and_plural
 from quorate.tasks.columns.settings import ColumnSettings, Kind, suggest_values_setting
-from quorate.tasks.columns.spellings import is_category, merge_spellings
+from quorate.tasks.columns.spellings import is_among, is_category, merge_spellings, normalize_cell, normalize_cells
 from quorate.tasks.columns.written import FIRST_YEAR, mostly_numbers, read_dates, read_numbers
 from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.readers.lines import excerpt
@@ -95,9 +95,9 @@ class Column:
         """
         if self.markers is None or is_old_reading():
             return self
-        words = {name.lower() for name in names} & {"none", "nil", "null"}  # `Na` is not `NA`, but `None` is `none`
-        is_named = self.markers.is_in(list(names)) | self.markers.str.to_lowercase().is_in(list(words))
-        is_named = is_named.fill_null(False)
+        # `Na` is not `NA`, but `None` is `none`.
+        words = {normalize_cell(name).lower() for name in names} & {"none", "nil", "null"}
+        is_named = is_among(self.markers, names) | is_among(self.markers.str.to_lowercase(), words)
         if self.values.dtype != pl.String and not is_named.any():
             return self
         text = (
@@ -161,7 +161,7 @@ def _decimal_mark(table: Table) -> str:
     """Return the decimal mark on which all unambiguous columns agree; else ""."""
     marks = set[str]()
     for cells in table.columns.values():
-        text = cells.text.head(_FIRST).drop_nulls().cast(pl.String)
+        text = normalize_cells(cells.text.head(_FIRST).drop_nulls().cast(pl.String))
         if text.str.contains(r"\d[.,]\d").any():
             found = read_numbers(text)
             if found.unclear is None and not found.values.null_count():
@@ -196,20 +196,21 @@ class _Reader:
         if self.settings.kind not in ("ignore", "key"):
             self._require_computed(cells)
         if self.settings.missing:
-            given = pl.Series(self.settings.missing, dtype=pl.String)
-            missing = cells.as_text().is_in(given.to_list())
+            given = normalize_cells(pl.Series(self.settings.missing, dtype=pl.String))
+            text = normalize_cells(cells.as_text())
+            missing = text.is_in(given.to_list())
             is_old = is_old_reading() or get_split_options().is_old
             if self.settings.kind not in ("key", "text") and not is_old:
-                missing |= _strip_zero_decimals(cells.as_text()).is_in(_strip_zero_decimals(given).to_list())
+                missing |= _strip_zero_decimals(text).is_in(_strip_zero_decimals(given).to_list())
             if cells.numbers is not None:  # whose last zeros are not known
                 missing |= cells.numbers.is_in(read_numbers(given, ".").values.drop_nulls().to_list())
             missing = missing.fill_null(False)
             if cells.markers is not None:
-                missing |= cells.markers.is_in(given.to_list()).fill_null(False)
+                missing |= is_among(cells.markers, self.settings.missing)
             cells = cells.without(missing)
         if cells.markers is not None:
             listed = [*self.settings.not_missing, *(() if is_old_reading() else self.settings.values)]
-            markers = cells.markers.set(cells.markers.is_in(listed).fill_null(False), None)
+            markers = cells.markers.set(is_among(cells.markers, listed), None)
             cells = replace(cells.with_categories(listed), markers=markers)
         return replace(self._parse_with_metadata(cells), markers=cells.markers)
 
@@ -221,8 +222,8 @@ class _Reader:
         if variable.labels and self.settings.kind != "ignore":
             cells, has_labels, assumed = apply_labels(cells, variable.labels, self.settings, self._cell_error)
             notes += assumed
-        if self.settings.bounds and (bounds := list_bounds(cells)):
-            cells = replace_bounds(cells, bounds, self.settings.bounds)
+        if self.settings.bounds and (bounds := list_bounds(_normalize(cells))):
+            cells = replace_bounds(_normalize(cells), bounds, self.settings.bounds)
             notes.append(f"replaced bounds by numbers, as `bounds` in {self.where} says")
         if has_labels and self.settings.kind is None:
             column = self._parse_texts(cells, exact=True)
@@ -291,9 +292,10 @@ class _Reader:
         if asked in ("category", "text", "key"):
             return self._make_column(asked, cells.as_text())
         self._refuse_serial_dates(cells, asked)
-        if asked != "date" and (numbers := self._parse_numbers(cells, asked == "number")) is not None:
+        normal = _normalize(cells)  # categories, keys and texts keep their spelling, by which recipes name them
+        if asked != "date" and (numbers := self._parse_numbers(normal, asked == "number")) is not None:
             return numbers
-        if asked != "number" and (dates := self._parse_dates(cells, asked == "date")) is not None:
+        if asked != "number" and (dates := self._parse_dates(normal, asked == "date")) is not None:
             return dates
         return self._parse_texts(cells)
 
@@ -311,8 +313,8 @@ class _Reader:
         meant = {key: str(value) for key, value in self.settings.values.items()}
         listed = pl.Series([*meant.values(), *meant], dtype=pl.String)
         if len(others := text.filter(~text.is_in(listed.to_list())).unique()):  # such as `1.0` for `1`
-            plain = dict(zip(_strip_zero_decimals(listed), listed.replace(meant), strict=True))
-            pairs = zip(others, _strip_zero_decimals(others), strict=True)
+            plain = dict(zip(_strip_zero_decimals(normalize_cells(listed)), listed.replace(meant), strict=True))
+            pairs = zip(others, _strip_zero_decimals(normalize_cells(others)), strict=True)
             meant |= {other: plain[number] for other, number in pairs if number in plain}
         unknown = ~text.is_in([*meant, *meant.values()])
         if unknown.any():
@@ -460,6 +462,11 @@ class _Reader:
             f"`{self.table.path}`: row {place} has {excerpt(cell)} as `{self.source}`, which {wrong}",
             self._setting_hint(setting),
         )
+
+
+def _normalize(cells: Cells) -> Cells:
+    """Return the cells in which numbers and dates are looked for."""
+    return replace(cells, text=normalize_cells(cells.text))
 
 
 def _find_marks(text: pl.Series, point: str) -> str:

@@ -13,8 +13,6 @@ from quorate.tasks.columns._new_rows import is_reading_new_rows
 from quorate.tasks.columns.written import looks_like_number
 
 _YEAR = re.compile(r"(19|20)\d\d")
-SAMPLE = 200
-"""The number of leading rows that are searched for a header."""
 TOTAL = re.compile(
     r"(total|totals|sum|sums|subtotal|mean|average|median|count|summe|gesamt|gesamtsumme|insgesamt|mittelwert|durchschnitt"
     r"|anzahl|totale|somme|moyenne|totaal|gemiddelde|suma|promedio|media|totalt|summa|medelv\u00e4rde|razem)\b",

@@ -33,6 +33,7 @@ from quorate.tasks.columns.encoding import (
     sort_classes,
 )
 from quorate.tasks.columns.kinds import _SERIAL_DATES, Column
+from quorate.tasks.columns.spellings import normalize_cell
 
 LEAST = 5
 """The minimum number of an owner's rows with a category for the owner to disclose the category's name."""
@@ -236,7 +237,7 @@ def _unite_categories(owners: Sequence[Sequence[str]]) -> tuple[str, ...]:
     different = {each for own in owners for each, count in Counter(map(plain.__getitem__, own)).items() if count > 1}
     usual = dict[str, str]()
     for name in sorted(spellings, key=lambda each: (-spellings[each], each)):
-        usual.setdefault(name if plain[name] in different else plain[name], name)
+        usual.setdefault(normalize_cell(name) if plain[name] in different else plain[name], name)
     return tuple(sorted(usual.values()))
 
 

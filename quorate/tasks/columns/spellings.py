@@ -8,6 +8,8 @@ from collections.abc import Collection
 
 import polars as pl
 
+from quorate.core.unicode_forms import normalize_text, normalize_texts
+from quorate.tasks.columns._earlier_runs import began_before_0_10
 from quorate.tasks.columns.settings import is_yes_or_no
 from quorate.tasks.readers.old_reading import is_old_reading
 
@@ -16,9 +18,31 @@ _WHOLE = re.compile(r"^(-?\d+)\.0$")
 _SHOWN = 3  # spellings in a note
 
 
+def normalize_cell(text: str) -> str:
+    """Return a cell as it is compared and parsed; see `quorate.core.unicode_forms`."""
+    return text if began_before_0_10() else normalize_text(text)
+
+
+def normalize_cells(text: pl.Series) -> pl.Series:
+    """Apply `normalize_cell` to strings (n,), or to an Enum of them."""
+    if began_before_0_10():
+        return text
+    if not isinstance(text.dtype, pl.Enum):
+        return normalize_texts(text)
+    names = normalize_texts(text.dtype.categories)
+    if names.equals(text.dtype.categories):
+        return text
+    return names.cast(pl.Enum(names.unique(maintain_order=True))).gather(text.to_physical()).alias(text.name)
+
+
+def is_among(text: pl.Series, names: Collection[str]) -> pl.Series:
+    """Return a mask (n,) of the cells that equal one of the names, if both are normalized."""
+    return normalize_cells(text).is_in(list(map(normalize_cell, names))).fill_null(False)
+
+
 def fold_invisible(text: str) -> str:
-    """Normalize invisible differences in a text: whitespace, zero-width characters and the encoding of accents."""
-    return " ".join(unicodedata.normalize("NFC", _INVISIBLE.sub("", text)).split())
+    """Normalize whitespace, zero-width characters, the width of letters, and the encoding of accents in a text."""
+    return " ".join(unicodedata.normalize("NFC", normalize_cell(_INVISIBLE.sub("", text))).split())
 
 
 def fold_spelling(text: str) -> str:
@@ -65,6 +89,8 @@ def is_category(marker: str, others: Collection[str]) -> bool:
     Examples: `None` alongside `Mild`, `NA` alongside `EU`, `Na` alongside `Cl`, `-` alongside `+`, and names such as
     `Nat`.
     """
+    marker = normalize_cell(marker)
+    others = list(map(normalize_cell, others))
     if others and all(map(is_yes_or_no, others)):
         return False
     if marker.lower() in ("none", "nil") or marker in ("Na", "Nan", "Nat", "NAT"):

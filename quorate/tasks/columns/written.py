@@ -14,6 +14,7 @@ import polars as pl
 from quorate.tasks.columns import MISSING
 from quorate.tasks.columns._amounts import CURRENCY, LONG_UNIT, normalize_amounts
 from quorate.tasks.columns._earlier_runs import began_before_0_6, began_before_0_8
+from quorate.tasks.columns.spellings import normalize_cell
 from quorate.tasks.readers.old_reading import is_old_reading
 
 _SIGNS = {"\u2212": "-", "\u2013": "-", "\u00a0": " ", "\u202f": " ", "\u2009": " ", "\u2019": "'"}
@@ -106,7 +107,7 @@ class Dates(NamedTuple):
 
 def looks_like_number(cell: str) -> bool:
     """Return whether a cell looks like a number or a date, in any locale."""
-    return _LIKE_NUMBER.fullmatch(cell.strip()) is not None and not _ESCAPE.search(cell)
+    return _LIKE_NUMBER.fullmatch(normalize_cell(cell).strip()) is not None and not _ESCAPE.search(cell)
 
 
 def unambiguous_numbers(text: pl.Series) -> pl.Series | None:

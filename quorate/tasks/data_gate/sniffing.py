@@ -13,8 +13,8 @@ from itertools import pairwise
 from pathlib import Path
 
 from quorate.tasks.data_gate.rules import fold_names
-from quorate.tasks.readers.lines import _STATISTICAL, detect_encoding
-from quorate.tasks.readers.tables import SEPARATORS
+from quorate.tasks.readers.dialect import SEPARATORS, split_rows
+from quorate.tasks.readers.lines import _STATISTICAL, find_unicode_form
 
 _SUFFIXES = (
     *(".csv", ".tsv", ".tab", ".psv", ".xlsx", ".xlsm", ".xlsb", ".xls", ".ods", ".parquet", ".pq"),
@@ -44,7 +44,7 @@ def holds_table(path: Path, known: Collection[str]) -> bool:
     start = _read_start(path)
     if _BINARY_TABLE.match(start) or re.match(_STATISTICAL, start):
         return True
-    text = start.decode(detect_encoding(start[:4]), "replace")
+    text = start.decode(find_unicode_form(start[:4]), "replace")
     if "\0" in text:
         return False
     lines = [line for line in text.splitlines() if line.strip()][:_LINES]
@@ -73,7 +73,7 @@ def _read_start(path: Path) -> bytes:
 def _split_into_cells(lines: Sequence[str], separator: str) -> list[list[str]]:
     """Parse lines as CSV, falling back to a plain split at the separator if parsing fails."""
     try:
-        return list(csv.reader(lines, delimiter=separator, skipinitialspace=True))
+        return list(split_rows(lines, separator))
     except csv.Error:
         return [line.split(separator) for line in lines]
 

@@ -11,8 +11,8 @@ import csv
 import hashlib
 import io
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
@@ -26,18 +26,20 @@ from torch import Tensor
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
+from quorate.tasks.columns._earlier_runs import began_before_0_10
 from quorate.tasks.columns._truncation import require_complete
 from quorate.tasks.columns._value_labels import replace_codes
-from quorate.tasks.columns.delimited import count_lines, require_rows
+from quorate.tasks.columns.delimited import MIXED_ENCODINGS, count_lines, require_rows
 from quorate.tasks.columns.files import is_delimited, keep_table_rows, read_cells, report_failures
-from quorate.tasks.columns.layout import SAMPLE, Header, find_header, is_header_row, name_columns
+from quorate.tasks.columns.layout import Header, find_header, is_header_row, name_columns
 from quorate.tasks.data_gate.column_rules import SITE, ColumnRules
 from quorate.tasks.data_gate.gate import DataGate
 from quorate.tasks.data_gate.rules import DataRefused, fold_name, fold_names
 from quorate.tasks.data_gate.sniffing import holds_records
-from quorate.tasks.readers import LIMIT, open_content
-from quorate.tasks.readers.lines import detect_encoding, refuse_other_formats
-from quorate.tasks.readers.tables import SEPARATORS
+from quorate.tasks.readers import open_content
+from quorate.tasks.readers.dialect import SAMPLE, SEPARATORS, find_stated_separator, split_rows
+from quorate.tasks.readers.lines import UTF_8, find_unicode_form, open_text
+from quorate.tasks.readers.texts import WINDOWS, detect_8_bit_encoding, has_utf8_letters
 
 _START = limits.HEADER_CHARACTERS  # characters in which the header is searched
 _UNNAMED = re.compile(r"column ?\d+")
@@ -220,8 +222,8 @@ def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: s
         start, opened_as = text.read(_START), text.encoding
     if rules.limiting_rule and holds_records(start):
         raise _refuse_table(rules, path, "names columns, and this task can't identify the columns of JSON or XML")
-    stated = re.match(r'"?sep=([^"\n])', start)
-    tops = {each: _split_start(start, each) for each in (stated[1] if stated else SEPARATORS)}
+    stated = find_stated_separator(start)
+    tops = {each: _split_start(start, each) for each in stated or SEPARATORS}
     scores = {each: _score_header(rows, rules.known) for each, rows in tops.items() if rows}
     ranks = {each: (score, -row, len(tops[each][row])) for each, (score, row) in scores.items() if score}
     if not ranks:
@@ -239,32 +241,23 @@ def _read_named_text(gate: DataGate, rules: ColumnRules, path: Path, encoding: s
     lines, cells = _read_body(path, separator, row + 1, len(names), [*allowed, *([] if person is None else [person])])
     ids = None if person is None else [_list_readings(each)[0] for each in cells.pop()]
     notes = [f"left out the {row} lines above the header"] if any(map(any, top[int(bool(stated)) : row])) else []
-    columns = _decode_columns(path, [names[place] for place in allowed], cells, encoding, notes)
+    columns = _decode_columns(path, [names[place] for place in allowed], cells, encoding, notes, opened_as != UTF_8)
     origins = _assign_origins(gate, rules, path, len(lines), ids)
     return Table(path, columns, lines.__getitem__, "." if separator == "," else "", notes, origins)
 
 
-@contextmanager
-def _open_text(path: Path) -> Iterator[io.TextIOWrapper]:
+def _open_text(path: Path) -> AbstractContextManager[io.TextIOWrapper]:
     """Open a file of text. Unless it begins as UTF-16 or UTF-32, bytes that are not UTF-8 are kept as surrogates."""
     with open_content(path) as file:
-        start = file.peek(64)[:64]  # type: ignore[attr-defined]
-        refuse_other_formats(path, start)
-        encoding = detect_encoding(start[:4])
-        text = io.TextIOWrapper(file, encoding, "surrogateescape" if encoding == "utf-8-sig" else "replace")
-        limit = csv.field_size_limit(min(LIMIT, 2**31 - 1))
-        try:
-            yield text
-        finally:
-            csv.field_size_limit(limit)
-            text.detach()  # the outer context closes the file
+        form = find_unicode_form(file.read(4))
+    return open_text(path, form, "surrogateescape" if form == UTF_8 else "replace")
 
 
 def _split_start(start: str, separator: str) -> list[list[str]]:
     """Parse the first rows of a text with a separator, stopping at the first error."""
     rows = list[list[str]]()
     with suppress(csv.Error):
-        for row in islice(csv.reader(io.StringIO(start), delimiter=separator, skipinitialspace=True), SAMPLE):
+        for row in islice(split_rows(io.StringIO(start), separator), SAMPLE):
             rows.append([cell.strip() for cell in row])
     return rows
 
@@ -283,7 +276,7 @@ def _read_body(
         "put quotation marks around cells that contain the separator or a quotation mark, and give each column a name"
     )
     with _open_text(path) as text:
-        reader = csv.reader(text, delimiter=separator, skipinitialspace=True, strict=True)
+        reader = split_rows(text, separator, strict=True)
         try:
             for number, row in enumerate(reader):
                 if number >= skipped and any(row):
@@ -299,14 +292,20 @@ def _read_body(
 
 
 def _decode_columns(
-    path: Path, names: list[str], cells: list[list[str]], encoding: str, notes: list[str]
+    path: Path, names: list[str], cells: list[list[str]], encoding: str, notes: list[str], is_wide: bool
 ) -> ByName[Cells]:
-    """Decode names and cells in the given encoding; without one, as UTF-8 or else as Windows-1252, with a note."""
-    with open_content(path) as file:
-        is_wide = detect_encoding(file.read(4)) != "utf-8-sig"
-    if not encoding and any(_NOT_UTF8.search("".join(each)) for each in (names, *cells)):
-        encoding = "cp1252"
-        notes.append("read as Windows-1252")
+    """Decode names and cells in the given encoding, or else in the one that they show, with a note.
+
+    Args:
+        is_wide: Whether the file is in UTF-16 or UTF-32, and so is decoded already.
+    """
+    if not encoding:
+        raw = b"".join("\n".join([*each, ""]).encode("utf-8", "surrogateescape") for each in (names, *cells))
+        if detect_8_bit_encoding(io.BytesIO(raw)) == WINDOWS:
+            if not began_before_0_10() and has_utf8_letters(io.BytesIO(raw)):
+                raise DataError(f"`{path}` is partly UTF-8, and partly not", MIXED_ENCODINGS)
+            encoding = WINDOWS
+            notes.append("read as Windows-1252")
     try:
         if encoding and not is_wide:
             names, *cells = ([_recode(text, encoding) for text in each] for each in (names, *cells))

@@ -6,9 +6,11 @@ UTF-32, gzip, all three kinds of line ends, and a last line without one are read
 
 from __future__ import annotations
 
+import csv
 import io
 import re
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
@@ -17,6 +19,7 @@ from quorate.tasks.readers import DAMAGED, LIMIT, open_content
 from quorate.tasks.readers.expansion import require_gzip_expansion
 
 MAX_LINE_LENGTH = 2**16  # characters
+UTF_8 = "utf-8-sig"  # with or without a byte-order mark
 _END_OF_FILE = "\x1a"  # of DOS, whose `copy` still adds it
 _ENCODINGS = {
     rb"\xff\xfe\0\0|\0\0\xfe\xff": "utf-32",
@@ -92,16 +95,32 @@ def refuse_other_formats(path: Path, start: bytes) -> None:
             raise DataError(f"`{path}` is {what}", hint)
 
 
-def detect_encoding(start: bytes) -> str:
-    """Detect a text's encoding from its first bytes: UTF-16 or UTF-32, or else `utf-8-sig`."""
-    return next((name for pattern, name in _ENCODINGS.items() if re.match(pattern, start)), "utf-8-sig")
+def find_unicode_form(start: bytes) -> str:
+    """Return the form of Unicode that a text's first four bytes show: UTF-16, UTF-32, or else `UTF_8`.
+
+    Nothing else may decide for a stream, which is never seen whole, or at a site that withholds some of its cells.
+    """
+    return next((name for pattern, name in _ENCODINGS.items() if re.match(pattern, start)), UTF_8)
+
+
+@contextmanager
+def open_text(path: Path, encoding: str, errors: str = "strict") -> Iterator[io.TextIOWrapper]:
+    """Open a file, which may be compressed by gzip, as text with line feeds. Within the context, cells may be long."""
+    with open_content(path) as file:
+        text = io.TextIOWrapper(file, encoding, errors)
+        limit = csv.field_size_limit(min(LIMIT, 2**31 - 1))
+        try:
+            yield text
+        finally:
+            csv.field_size_limit(limit)
+            text.detach()  # the outer context closes the file
 
 
 def _decode_lines(path: Path, stream: BinaryIO, longest: int) -> Iterator[tuple[int, str]]:
     """Decode a binary stream, and yield (line number, text) while enforcing the limits on line and file size."""
     start = stream.peek(64)  # type: ignore[attr-defined]
     refuse_other_formats(path, start)
-    encoding = detect_encoding(start)
+    encoding = find_unicode_form(start)
     number = read = 0
     text = io.TextIOWrapper(stream, encoding, newline=None)
     try:

@@ -8,21 +8,20 @@ whole, this reader streams files of known columns, and refuses a row that is cut
 
 from __future__ import annotations
 
-import csv
 import re
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 from quorate.core.errors import DataError
+from quorate.core.unicode_forms import normalize_text
 from quorate.tasks.readers import DAMAGED, require_all_columns
+from quorate.tasks.readers.dialect import detect_separator, is_filler, split_line
 from quorate.tasks.readers.lines import bad_line, excerpt, read_lines
 
-SEPARATORS = ",;\t|"
 MISSING = frozenset(["", "?", "-", "nan", "na", "n/a", "null", "none"])
 """How programs write a missing value, in lower case."""
-_TITLES = 20  # lines, at most, before the header
+_TITLES = 50  # lines in which the separator and the header are searched
 _EXPONENT = re.compile(r"(-?\d)(?:[.,](\d+))?[eE]\+?(\d{1,2})", re.ASCII)
 _THOUSANDS = re.compile(r"-?\d{1,3}(\.\d{3})+", re.ASCII)
 
@@ -53,35 +52,25 @@ def read_table(
             separate thousands or decimals.
     """
     require_all_columns(path)
-    lines = read_lines(path)
-    skipped = list[tuple[int, str]]()
-    found: tuple[str, list[int], int] | None = None
-    for number, text in lines:
-        if not text.strip(f'{SEPARATORS} "') or re.fullmatch(r'"?sep=.?"?[,;\t|]*', text):
-            continue
-        found = _match_header(text, columns, any_last)
-        if found is not None:
-            break
-        skipped.append((number, text))
-        if len(skipped) == _TITLES:
-            break
-    if found is None and optional and skipped:
-        width = len(columns)
-        fitting = [each for each in SEPARATORS[1:] if len(split_cells(skipped[-1][1], each, width)) == width]
-        separator = fitting[0] if fitting and width > 1 else ","  # between other separators, a comma is a decimal mark
-        found = separator, list(range(width)), width
-        while len(skipped) > 1 and _is_title(skipped[0][1], separator, width):
-            del skipped[0]
-    elif found is None:
-        if skipped:
-            raise bad_line(path, skipped[0][0], f"must be `{header}`, but is {excerpt(skipped[0][1])}")
+    lines = (each for each in read_lines(path) if not is_filler(each[1]))
+    top = list(islice(lines, _TITLES))
+    if not top:
         return
+    separator = detect_separator("".join(f"{text}\n" for _, text in top))
+    found = _find_header(top, separator, columns, any_last)
+    if found is not None:
+        row_of_header, places, width = found
+        del top[: row_of_header + 1]
+    elif optional:
+        width = len(columns)
+        places = list(range(width))
+        while len(top) > 1 and is_title(split_cells(top[0][1], separator, width)) and width > 1:
+            del top[0]
     else:
-        skipped = []
-    separator, places, width = found
+        raise bad_line(path, top[0][0], f"must be `{header}`, but is {excerpt(top[0][1])}")
     commas = [place for place, name in enumerate(columns) if name in decimals] if separator != "," else []
     has_decimal_commas, ambiguous = separator == ";", None
-    for number, text in chain(skipped, lines):
+    for number, text in chain(top, lines):
         cells = split_cells(text, separator, width)
         if not any(cells):
             continue
@@ -102,28 +91,9 @@ def read_table(
         yield number, row
 
 
-def require_columns(path: Path, columns: Sequence[str]) -> list[str]:
-    """Check that a table's header has each of the columns exactly once, and return the names of its other columns.
-
-    Raises:
-        DataError: if no line is such a header.
-    """
-    for _, (_, text) in zip(range(_TITLES), read_lines(path), strict=False):
-        if found := _match_header(text, columns, any_last=False):
-            separator, places, _ = found
-            return [cell for place, cell in enumerate(split_cells(text, separator, 0)) if place not in places]
-    raise DataError(f"`{path}` has no header with each of the columns {', '.join(columns)} once", "correct the header")
-
-
 def split_cells(text: str, separator: str, width: int) -> list[str]:
     """Split a line into cells, stripping quotes and whitespace, and dropping empty trailing cells beyond `width`."""
-    cells = [text]
-    if '"' not in text:
-        cells = text.split(separator)
-    else:
-        with suppress(csv.Error):
-            cells = next(csv.reader([text], delimiter=separator, skipinitialspace=True))
-    cells = [cell.strip() for cell in cells]
+    cells = [cell.strip() for cell in split_line(text, separator)]
     while len(cells) > width and not cells[-1]:
         cells.pop()
     return cells
@@ -159,27 +129,27 @@ def bad_cell(path: Path, number: int, column: str, cell: str, kind: str) -> Data
     return DataError(f"`{path}`: line {number} has {excerpt(cell)} as `{column}`, which is not a {kind}", hint)
 
 
-def _is_title(text: str, separator: str, width: int) -> bool:
-    """Return whether a line above a table without a header is a title: a text in a single cell."""
-    cells = [cell for cell in split_cells(text, separator, width) if cell]
-    return len(cells) == 1 < width and any(each.isalpha() for each in cells[0])
+def is_title(cells: Sequence[str]) -> bool:
+    """Return whether a row above a table without a header is a title: a single cell, which has letters."""
+    filled = [cell for cell in cells if cell]
+    return len(filled) == 1 and any(character.isalpha() for character in filled[0])
 
 
-def _match_header(text: str, columns: Sequence[str], any_last: bool) -> tuple[str, list[int], int] | None:
-    """If a line is a header with all `columns`, return (separator, their indices, total number of columns).
-
-    Otherwise the result is None.
-    """
-    wanted = [normalize_name(name) for name in columns]
-    for separator in SEPARATORS:
+def _find_header(
+    lines: Sequence[tuple[int, str]], separator: str, columns: Sequence[str], any_last: bool
+) -> tuple[int, list[int], int] | None:
+    """Return the index of the first line that names all `columns`, their indices in it, and its number of cells."""
+    for row, (_, text) in enumerate(lines):
+        wanted = [normalize_name(name) for name in columns]
         cells = [normalize_name(cell) for cell in split_cells(text, separator, 0)]
-        if any_last and len(cells) == len(wanted) and len(others := set(cells) - set(wanted[:-1])) == 1:
-            wanted = [*wanted[:-1], *others]
+        others = set(cells) - set(wanted[:-1])
+        if any_last and len(cells) == len(wanted) and len(others) == 1:
+            wanted[-1] = others.pop()
         if all(cells.count(name) == 1 for name in wanted):
-            return separator, [cells.index(name) for name in wanted], len(cells)
+            return row, [cells.index(name) for name in wanted], len(cells)
     return None
 
 
 def normalize_name(name: str) -> str:
-    """Return a column's name in lower case, without whitespace and punctuation."""
-    return re.sub(r"[\W_]", "", name.lower())
+    """Return a column's name in lower case and normalized Unicode, without whitespace and punctuation."""
+    return re.sub(r"[\W_]", "", normalize_text(name).lower())

@@ -1,28 +1,63 @@
-"""Whole files of plain text, in the encodings in which people save them."""
+"""Turns bytes into text, in the encodings in which people save files."""
 
 from __future__ import annotations
 
 import codecs
+import io
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.readers import LIMIT, open_file, require_all_columns
-from quorate.tasks.readers.lines import detect_encoding, refuse_other_formats
+from quorate.tasks.readers.lines import UTF_8, find_unicode_form, refuse_other_formats
 
+WINDOWS = "cp1252"
 _PIECE = 1 << 18  # bytes
 
 
-def read_text(path: Path) -> str:
-    """Read a text file in UTF-8, UTF-16, UTF-32 or else Windows-1252, with line endings converted to Unix style.
+def detect_encoding(file: BinaryIO) -> str:
+    """Return the encoding of a whole file: UTF-16 or UTF-32 if it begins so, and otherwise `UTF_8` or `WINDOWS`."""
+    form = find_unicode_form(file.read(4))
+    file.seek(0)
+    return detect_8_bit_encoding(file) if form == UTF_8 else form
 
-    Raises:
-        DataError: if it can't be read, is no text, or has more than `LIMIT` bytes.
+
+def detect_8_bit_encoding(file: BinaryIO) -> str:
+    """Return `UTF_8` if charset-normalizer finds it in all lines of a file, and otherwise `WINDOWS`."""
+    for piece in read_pieces(file):
+        if piece.isascii():  # which both encodings write alike
+            continue
+        from charset_normalizer import from_bytes
+
+        # By default, the library also rates how much some chunks look like prose. For short tables, it then takes valid
+        # UTF-8 for Windows-1252, or finds no encoding. With a chunk of one byte, only valid decoding counts.
+        found = from_bytes(piece, steps=1, chunk_size=1, cp_isolation=["utf_8", WINDOWS], preemptive_behaviour=False)
+        best = found.best()
+        if best is None or best.encoding != "utf_8":
+            return WINDOWS
+    return UTF_8
+
+
+def has_utf8_letters(file: BinaryIO) -> bool:
+    """Return whether a file that is not valid UTF-8 is partly so, and Windows-1252 would garble these parts.
+
+    Two letters of Windows-1252 can be valid UTF-8 by chance, but then hardly for a character of Windows-1252 itself.
     """
-    return read_utf8(path).content.decode()
+    for piece in read_pieces(file):
+        valid = piece.decode(errors="ignore")
+        if piece.startswith(codecs.BOM_UTF8) or not valid.encode(WINDOWS, "ignore").isascii():
+            return True
+    file.seek(0)
+    return _is_mostly_utf8(file)
+
+
+def read_pieces(file: BinaryIO) -> Iterator[bytes]:
+    """Yield a file in pieces of whole lines, so that no character of UTF-8 is divided, and little memory is needed."""
+    while piece := file.read(_PIECE):
+        yield piece + file.readline()
 
 
 class Utf8Text(NamedTuple):
@@ -37,44 +72,44 @@ class Utf8Text(NamedTuple):
 
 
 def read_utf8(path: Path) -> Utf8Text:
-    """Read a file like `read_text`, but as UTF-8 bytes: a `str` with one emoji takes four bytes for every character."""
+    """Read a text file as UTF-8 with line feeds. A `str` with one emoji would take four bytes for every character.
+
+    Raises:
+        DataError: if it can't be read, is no text, or has more than `LIMIT` bytes.
+    """
     with open_file(path) as file:
         if os.fstat(file.fileno()).st_size > LIMIT:
             raise DataError(f"`{path}` has more than {LIMIT} bytes", "split the file")
         limits.require_memory(f"`{path}`", 2 * os.fstat(file.fileno()).st_size)
         raw = file.read()
     refuse_other_formats(path, raw[:64])
-    encoding, guess = detect_encoding(raw[:4]), ""
-    try:
-        text = _to_utf8(raw, encoding)
-    except UnicodeDecodeError:
-        if encoding != "utf-8-sig" or is_mostly_utf8(raw):
-            guess = "with U+FFFD in place of damaged characters"
-        else:
-            encoding, guess = "cp1252", "as Windows-1252, as they are not UTF-8; if that is wrong, save them as UTF-8"
-        text = _to_utf8(raw, encoding, "replace")
+    text, guess = convert_to_utf8(raw, detect_encoding(io.BytesIO(raw)))
     del raw
     if b"\0" in text:  # of a binary format, which may hold a table
         require_all_columns(path)
     return Utf8Text(text.replace(b"\r\n", b"\n").replace(b"\r", b"\n"), guess)
 
 
-def is_mostly_utf8(raw: bytes) -> bool:
+def convert_to_utf8(raw: bytes, encoding: str) -> Utf8Text:
+    """Convert prose from its detected encoding to UTF-8. Unlike in a table, a few damaged characters do no harm."""
+    if encoding == UTF_8:
+        return Utf8Text(raw.removeprefix(codecs.BOM_UTF8), "")
+    is_damaged = encoding == WINDOWS and _is_mostly_utf8(io.BytesIO(raw))
+    pieces = decode_in_pieces(raw, UTF_8 if is_damaged else encoding, "replace")
+    text = b"".join(each.encode() for each in pieces)
+    if encoding == WINDOWS and not is_damaged:
+        return Utf8Text(text, "as Windows-1252, as they are not UTF-8; if that is wrong, save them as UTF-8")
+    return Utf8Text(text, "with U+FFFD in place of damaged characters" if "\ufffd".encode() in text else "")
+
+
+def _is_mostly_utf8(file: BinaryIO) -> bool:
     """Return whether most non-ASCII characters are valid UTF-8, as in a UTF-8 file that was cut off."""
     beyond = damaged = 0
-    for piece in decode_in_pieces(raw, errors="replace"):
-        beyond += len(piece) - len(piece.encode("ascii", "ignore"))
-        damaged += piece.count("\ufffd")
+    for piece in read_pieces(file):
+        text = piece.decode(errors="replace")
+        beyond += len(text) - len(text.encode("ascii", "ignore"))
+        damaged += text.count("\ufffd")
     return beyond > 2 * damaged
-
-
-def _to_utf8(raw: bytes, encoding: str, errors: str = "strict") -> bytes:
-    """Convert bytes in the given encoding to UTF-8 without a byte-order mark."""
-    if encoding != "utf-8-sig" or errors != "strict":
-        return b"".join(each.encode() for each in decode_in_pieces(raw, encoding, errors))
-    for _ in decode_in_pieces(raw):  # raises unless it is UTF-8
-        pass
-    return raw.removeprefix(codecs.BOM_UTF8)
 
 
 def decode_in_pieces(raw: bytes, encoding: str = "utf-8", errors: str = "strict") -> Iterator[str]:

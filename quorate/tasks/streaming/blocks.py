@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from quorate.core.errors import DataError
 from quorate.tasks.readers import open_content, open_file, require_all_columns
-from quorate.tasks.readers.lines import detect_encoding, refuse_other_formats
+from quorate.tasks.readers.lines import UTF_8, find_unicode_form, refuse_other_formats
 
 BLOCK_BYTES = 1 << 21
 MAX_LINE_BYTES = 1 << 20
@@ -38,7 +38,7 @@ def read_blocks(path: Path, offset: int = 0) -> Generator[bytes]:
     refuse_other_formats(path, start[:64])
     uses_returns = b"\r" in start and b"\n" not in start  # the line ends of old Macs
     rest = b""
-    for chunk in _read_chunks(path, detect_encoding(start[:4]), offset):
+    for chunk in _read_chunks(path, find_unicode_form(start[:4]), offset):
         text = chunk.replace(b"\r", b"\n") if uses_returns else chunk
         if end := text.rfind(b"\n") + 1:
             yield b"".join((rest, memoryview(text)[:end]))
@@ -53,7 +53,7 @@ def read_blocks(path: Path, offset: int = 0) -> Generator[bytes]:
 def _read_chunks(path: Path, encoding: str, offset: int) -> Iterator[bytes]:
     """Yield the UTF-8 text of a file from an offset, in chunks that may end within a line."""
     with open_file(path) as file:
-        is_plain = encoding == "utf-8-sig" and file.read(2) != b"\x1f\x8b"
+        is_plain = encoding == UTF_8 and file.read(2) != b"\x1f\x8b"
     while is_plain:  # no file stays open, as a simulation may have thousands of readers
         with open_file(path) as file:
             file.seek(offset)
@@ -62,7 +62,7 @@ def _read_chunks(path: Path, encoding: str, offset: int) -> Iterator[bytes]:
             return
         offset += len(chunk)
         yield chunk
-    decoder = None if encoding == "utf-8-sig" else codecs.getincrementaldecoder(encoding)()
+    decoder = None if encoding == UTF_8 else codecs.getincrementaldecoder(encoding)()
     with open_content(path) as file:
         while chunk := file.read(BLOCK_BYTES):
             try:

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import csv
-import re
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from contextlib import closing
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from quorate.core.errors import DataError, RecipeError, suggestion
+from quorate.tasks.columns._earlier_runs import began_before_0_10
 from quorate.tasks.readers.click_logs import CATEGORIES, COUNTS, MAX_FIELDS
+from quorate.tasks.readers.dialect import detect_separator, is_filler, split_line
 from quorate.tasks.readers.lines import excerpt
-from quorate.tasks.readers.tables import SEPARATORS, normalize_name
+from quorate.tasks.readers.tables import is_title, normalize_name
 from quorate.tasks.streaming.blocks import read_blocks
 
 CRITEO = ("label", *COUNTS, *CATEGORIES)
 KEY = "id"
 _LABELS = ("label", "click", "clicked", "is_click")
 _SAMPLE = 50  # lines in which the separator and the header are searched
+_SAMPLE_CHARACTERS = 1 << 16  # of these lines, since CleverCSV is slow
 
 
 @dataclass(frozen=True)
@@ -31,12 +32,14 @@ class Schema:
         numbers: The columns whose values are binned.
         categories: The columns whose values are hashed as they are written.
         columns: The names of all columns of files without a header; () for Criteo's.
+        before_0_10: Whether the run began with version 0.9 or earlier, which hashes full-width letters as they are.
     """
 
     label: str
     numbers: tuple[str, ...]
     categories: tuple[str, ...]
     columns: tuple[str, ...] = ()
+    before_0_10: bool = field(default_factory=began_before_0_10)
 
 
 @dataclass(frozen=True)
@@ -77,13 +80,9 @@ class Layout:
         return places[0]
 
 
-def split_line(line: str, separator: str) -> list[str]:
+def split_cells(line: str, separator: str) -> list[str]:
     """Return the cells of a line, without quotation marks and blanks around them."""
-    cells = line.split(separator)
-    if '"' in line:
-        with suppress(csv.Error):
-            cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
-    return [cell.strip(" \r") for cell in cells]
+    return [cell.strip(" \r") for cell in split_line(line, separator)]
 
 
 def read_layout(path: Path, schema: Schema, *, _keeps_blank_rows: bool = False) -> Layout:
@@ -100,22 +99,22 @@ def read_layout(path: Path, schema: Schema, *, _keeps_blank_rows: bool = False) 
     top = (1, 3 * start.startswith(b"\xef\xbb\xbf"))  # the number and offset of the first line that may be a row
     for number, raw in enumerate(start.split(b"\n", _SAMPLE)[:-1], 1):
         text, mark = raw.decode("utf-8-sig", "replace"), 3 * raw.startswith(b"\xef\xbb\xbf")
-        if text.strip(f'{SEPARATORS} \r"') and not re.fullmatch(r'"?sep=.?"?[,;\t|]*\r?', text):
+        if not is_filler(text):
             lines.append((number, offset + mark, len(raw) + 1 - mark, text))
         offset += len(raw) + 1
         if not lines and "sep=" in text:
             top = (number + 1, offset)
     if not lines:
         raise DataError(f"`{path}` has no rows", "give a file with one row per line")
-    separator = max(SEPARATORS, key=lambda each: _rate_separator([text for *_, text in lines], each))
-    rows = [split_line(text, separator) for *_, text in lines]
+    separator = detect_separator("".join(f"{text}\n" for *_, text in lines)[:_SAMPLE_CHARACTERS])
+    rows = [split_cells(text, separator) for *_, text in lines]
     labels = set(map(normalize_name, [schema.label] if schema.label else _LABELS))
     features = set(map(normalize_name, schema.numbers + schema.categories))
     for titles, ((number, offset, length, _), cells) in enumerate(zip(lines, rows, strict=True)):
         names = set(map(normalize_name, cells))
         if (len(names - {""}) > 1 and names & labels) or 2 * len(names & features) > len(features):
             return Layout(path, separator, tuple(cells), offset + length, number + 1, titles)
-    titles = next((place for place, cells in enumerate(rows) if not _is_title(cells)), 0)
+    titles = next((place for place, cells in enumerate(rows) if not is_title(cells)), 0)
     number, offset, _, text = lines[titles]
     width = Counter(map(len, rows[titles:])).most_common(1)[0][0]
     columns = schema.columns or CRITEO
@@ -131,18 +130,6 @@ def read_layout(path: Path, schema: Schema, *, _keeps_blank_rows: bool = False) 
         f"`{path}` has no header with a column {wanted}: line {number} is {excerpt(text)}, with {width} columns",
         'label = "NAME" in [task]; without a header, name all columns: columns = ["label", "site", ...]',
     )
-
-
-def _rate_separator(lines: Sequence[str], separator: str) -> tuple[int, int]:
-    """Score a separator as (lines with the most common cell count, that count); the first is 0 if the count is 1."""
-    width, count = Counter(len(split_line(line, separator)) for line in lines).most_common(1)[0]
-    return (count if width > 1 else 0), width
-
-
-def _is_title(cells: Sequence[str]) -> bool:
-    """Return whether a line is a title: a single non-empty cell that contains letters."""
-    filled = [cell for cell in cells if cell]
-    return len(filled) == 1 and any(character.isalpha() for character in filled[0])
 
 
 def complete_schema(given: Schema, layout: Layout, ignore: Sequence[str]) -> tuple[Schema, list[str]]:

@@ -7,22 +7,28 @@ name by SplitMix64's function; see `quorate.tasks.embeddings.row_hashing`.
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import polars as pl
 from numpy.typing import NDArray
 
 from quorate.tasks.embeddings.row_hashing import mix64
 from quorate.tasks.readers.hashing import feature_id
-from quorate.tasks.readers.tables import normalize_name
 
 _WORD = 8  # bytes
 _MASKS = np.array([(1 << 8 * length) - 1 for length in range(_WORD + 1)], np.uint64)
 _STEPS, _LARGE, _MISSING = 8, 100, 1 << 40  # bins: per unit up to 2, the first one above 2, that of missing values
 
 
+def fold_name(name: str) -> str:
+    """Return the text by which a column is hashed and sorted. Stored models depend on it, so it can't be normalized."""
+    return re.sub(r"[\W_]", "", name.lower())
+
+
 def hash_name(name: str) -> np.uint64:
     """Hash a column's name, to get the seed for hashing that column's values."""
-    return np.uint64(feature_id(normalize_name(name), ""))
+    return np.uint64(feature_id(fold_name(name), ""))
 
 
 def hash_texts(texts: pl.Series, seeds: NDArray[np.uint64]) -> NDArray[np.uint64]:

@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from quorate.tasks.streaming.blocks import read_blocks
-from quorate.tasks.streaming.columns import Layout, Schema, split_line
+from quorate.tasks.streaming.columns import Layout, Schema, split_cells
 from quorate.tasks.streaming.hashing import hash_numbers
 
 _LINES = 1000  # in which the values of columns are examined
@@ -42,7 +42,7 @@ def describe_lost_numbers(layout: Layout, schema: Schema) -> list[str]:
     """Return notes on numbers that all fall into one bin, and on decimal numbers that are hashed as categories."""
     with closing(read_blocks(layout.path, layout.offset)) as blocks:
         lines = next(blocks, b"").split(b"\n", _LINES)[:-1]
-    rows = [split_line(line.decode(errors="replace"), layout.separator) for line in lines]
+    rows = [split_cells(line.decode(errors="replace"), layout.separator) for line in lines]
     notes = []
     for name in (*schema.numbers, *schema.categories):
         place = layout.column_index(name)

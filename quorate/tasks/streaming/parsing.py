@@ -13,11 +13,12 @@ import polars as pl
 from numpy.typing import NDArray
 
 from quorate.core.errors import DataError
+from quorate.core.unicode_forms import normalize_texts
 from quorate.tasks.readers.lines import excerpt
-from quorate.tasks.readers.tables import MISSING, normalize_name
+from quorate.tasks.readers.tables import MISSING
 from quorate.tasks.streaming.blocks import LINE_FEED, find_rows
-from quorate.tasks.streaming.columns import KEY, Layout, Schema, split_line
-from quorate.tasks.streaming.hashing import hash_name, hash_numbers, hash_texts
+from quorate.tasks.streaming.columns import KEY, Layout, Schema, split_cells
+from quorate.tasks.streaming.hashing import fold_name, hash_name, hash_numbers, hash_texts
 
 _LABELS = {"true": 1.0, "false": 0.0, "yes": 1.0, "no": 0.0}
 _THOUSANDS = r"^-?[1-9]\d{0,2}[%s]\d{3}$"
@@ -52,7 +53,8 @@ class BlockParser:
         """Find the positions of the schema's columns in the file, and derive each feature's hash seed."""
         self.layout, self._bits = layout, bits
         self._for_prediction = for_prediction
-        numbers, categories = sorted(schema.numbers, key=normalize_name), sorted(schema.categories, key=normalize_name)
+        self._before_0_10 = schema.before_0_10
+        numbers, categories = sorted(schema.numbers, key=fold_name), sorted(schema.categories, key=fold_name)
         self._numbers, self._categories = (
             list(map(layout.column_index, numbers)),
             list(map(layout.column_index, categories)),
@@ -89,11 +91,13 @@ class BlockParser:
             hashes[field] = hash_numbers(self._read_numbers(cells[place], place, lines), self._seeds[field])
         if self._categories:
             texts = pl.concat([cells[place] for place in self._categories])
-            if b" " in block:
+            is_ascii = block.isascii()
+            if not is_ascii:
+                texts = texts.str.normalize("NFC") if self._before_0_10 else normalize_texts(texts)
+            if b" " in block or not is_ascii:
                 texts = texts.str.strip_chars(" ")
-            if not block.isascii():  # macOS writes accents as characters of their own
-                texts = texts.str.normalize("NFC")
-            if b"." in block:  # pandas writes whole numbers as `12.0` if their column has missing values
+            # pandas writes whole numbers as `12.0` if their column has missing values.
+            if b"." in block or not is_ascii:
                 texts = texts.str.replace(r"^(-?\d+)\.0$", "${1}")
             hashes[count:] = hash_texts(texts, self._seeds[count:])
         hashes &= np.uint64((1 << self._bits) - 1)
@@ -151,8 +155,8 @@ class BlockParser:
                 raise self._line_error(
                     line, f"is not UTF-8: byte {raw[error.start]:#04x}", "save it as UTF-8"
                 ) from error
-            cells = split_line(text, separator)
-            if text.count('"') % 2 and split_line(f"{text}{separator}", separator)[-1]:
+            cells = split_cells(text, separator)
+            if text.count('"') % 2 and split_cells(f"{text}{separator}", separator)[-1]:
                 raise self._line_error(line, "opens a quotation that it does not close", "write each row in one line")
             if len(cells) < width or any(cells[width:]):
                 raise self._line_error(
@@ -185,7 +189,7 @@ class BlockParser:
         """Convert cells to floats, mapping lower-cased `words` to their values; any other text becomes null."""
         if cells.dtype != pl.String:
             return cells
-        text = cells.str.strip_chars()
+        text = normalize_texts(cells).str.strip_chars()
         if self.layout.separator != ",":
             ambiguous = text.str.contains(_THOUSANDS % ("." if self.layout.separator == ";" else ","))
             refuse(

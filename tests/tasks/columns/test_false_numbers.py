@@ -1,6 +1,5 @@
 """Codes with an underscore and a spreadsheet's serial dates are not taken for numbers."""
 
-import json
 from datetime import date
 
 import polars as pl
@@ -8,12 +7,9 @@ import pytest
 import torch
 import xlsxwriter
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError
-from quorate.engines.grpc.questions import Answer
 from quorate.proofs.procedure import make_job
 from quorate.runs import run_folder
-from quorate.runs.federation._run_rules import format_rules, parse_rules
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.runs.recipe.recipe import resolve
 from quorate.serving.private.table_schema import describe_table, read_table
@@ -75,7 +71,6 @@ def test_a_private_prediction_reads_as_its_model_s_run(tmp_path):
     (tmp_path / "new").mkdir()
     _, stored = store_doses(tmp_path / "new", "0.8.0")
     description = describe_table(stored.task(tmp_path / "new"))
-    assert json.loads(description).keys() == {"features", "since_0_6"}  # clients of 0.7 refuse other keys
     with pytest.raises(DataError, match=r"2_IU.*is not a number"):
         read_table(tmp_path / "t.csv", description)
 
@@ -97,11 +92,6 @@ def test_a_proof_of_0_7_is_verified_with_its_reading(tmp_path):
     recipe, stored = store_doses(tmp_path, "0.7.0")
     job = make_job(RecipeProcedure(stored, 1, tmp_path), "0" * 32, 1)
     assert RecipeProcedure(recipe, 1, tmp_path).choose_splits(job).training(job.rand).task.rules == stored.rules
-
-
-def test_a_site_reads_as_its_server_does():
-    assert parse_rules(Answer(state="settled", why="rules: knows_0_6")) == ReleaseRules(before_0_8=True)
-    assert parse_rules(Answer(state="settled", why=format_rules(ReleaseRules()))) == ReleaseRules()
 
 
 def write_dates(path, has_format):

@@ -35,7 +35,7 @@ def test_a_missing_category_may_be_an_empty_cell(missing, tmp_path):
 
 HOSTILE = {
     "nothing": ("", " has no rows"),
-    "a comment only": ("|1x3 Cross validator\n", ": line 1 has 1 columns instead of 15: `|1x3 Cross validator`"),
+    "a comment only": ("|1x3 Cross validator\n", ": line 1 has 2 columns instead of 15: `|1x3 Cross validator`"),
     "another file": ("userId,movieId\n", ": line 1 has 2 columns instead of 15: `userId,movieId`"),
     "a column more": (f"{ROW}, 7\n", f": line 1 has 16 columns instead of 15: `{ROW[:40]}`"),
     "a second comment": (f"{ROW}\n|1x3\n", ": line 2 has 1 columns instead of 15: `|1x3`"),

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.tasks.readers.tables import bad_cell, plain_number, read_table, require_columns
+from quorate.tasks.readers.tables import bad_cell, plain_number, read_table
 
 
 def read(path, text, **options):
@@ -64,16 +64,14 @@ def test_the_hint_for_a_cell_names_the_cause(tmp_path, cell, hint):
     assert hint in bad_cell(tmp_path, 3, "age", cell, "whole number").hint
 
 
-@pytest.mark.parametrize("text", ["Report of May\nwho;Secnods\na;1\n", "who,seconds,Seconds\na,1,2\n", ""])
+@pytest.mark.parametrize("text", ["Report of May\nwho;Secnods\na;1\n", "who,seconds,Seconds\na,1,2\n"])
 def test_a_header_names_each_column_once(tmp_path, text):
-    (tmp_path / "a").write_text(text)
-    with pytest.raises(DataError, match="has no header with each of the columns who, seconds once"):
-        require_columns(tmp_path / "a", ("who", "seconds"))
+    with pytest.raises(DataError, match="line 1 must be `who,seconds`"):
+        read(tmp_path / "a", text)
 
 
 def test_capitals_and_blanks_in_the_names_of_columns_make_no_difference(tmp_path):
-    (tmp_path / "a").write_text("SECONDS |other| Who\n1|2|3\n")
-    assert require_columns(tmp_path / "a", ("who", "seconds")) == ["other"]
+    assert read(tmp_path / "a", "SECONDS |other| Who\n1|2|3\n") == [["3", "1"]]
 
 
 def test_decimal_commas_are_not_taken_for_separators_of_a_table_without_a_header(tmp_path):

@@ -1,43 +1,45 @@
-import io
-from pathlib import Path
+from itertools import product
 
 import polars as pl
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns.files import read
-from quorate.tasks.columns.parquet_footer import read_sizes
 
 
-def parquet(frame, **options):
-    frame.write_parquet(file := io.BytesIO(), **options)
-    return file.getvalue()
+def test_the_sizes_are_those_of_all_groups_of_rows(tmp_path, monkeypatch):
+    frame = pl.DataFrame({"text": [f"{row}{'x' * 10**6}" for row in range(20)]})
+    frame.write_parquet(tmp_path / "a.parquet", row_group_size=1, statistics=False)
+    monkeypatch.setattr(limits, "FREE_EXPANSION", 10**7)
+    monkeypatch.delattr(pl, "read_parquet")  # the refusal comes before any cell is read
+    with pytest.raises(DataError, match=r"to 20(\.0)? MB or more"):
+        read(tmp_path / "a.parquet")
 
 
-def test_the_sizes_are_those_of_all_groups_of_rows():
-    frame = pl.DataFrame({"text": [f"{row}{'x' * 10_000}" for row in range(20)], "list": [[1.5]] * 20})
-    content = parquet(frame, row_group_size=1)
-    sizes = read_sizes(Path("a.parquet"), io.BytesIO(content))
-    assert sizes.rows == 20
-    assert 200_000 < sizes.decompressed < len(parquet(frame, row_group_size=1, compression="uncompressed"))
-
-
-def test_a_damaged_footer_is_read_or_refused():
-    content, refused = parquet(pl.DataFrame({"a": [1, 2]})), 0
-    for place in range(len(content)):
+def test_a_damaged_footer_is_read_or_refused(tmp_path):
+    pq.write_table(pa.table({"a": [1, 2]}), tmp_path / "a.parquet", store_schema=False)
+    content = (tmp_path / "a.parquet").read_bytes()
+    start = len(content) - 8 - int.from_bytes(content[-8:-4], "little")
+    refused = 0
+    for place, byte in product(range(start, len(content)), [b"\xff", b"\0"]):
+        (tmp_path / "a.parquet").write_bytes(content[:place] + byte + content[place + 1 :])
         try:
-            read_sizes(Path("a.parquet"), io.BytesIO(content[:place] + b"\xff" + content[place + 1 :]))
+            read(tmp_path / "a.parquet")
         except DataError:
             refused += 1
     assert refused > 8
 
 
-def test_a_deep_schema_is_refused():
-    footer = b"\x29\xfc\xc8\x01" + b"\x55\x02\x00" * 200 + b"\x00"  # 200 elements, each with one child
-    content = b"PAR1" + footer + len(footer).to_bytes(4, "little") + b"PAR1"
-    with pytest.raises(DataError, match="more than 100 levels"):
-        read_sizes(Path("a.parquet"), io.BytesIO(content))
+def test_a_deep_schema_is_refused(tmp_path):
+    deep = pa.int8()
+    for _ in range(limits.NESTING):
+        deep = pa.struct([("a", deep)])
+    pq.write_table(pa.table({"x": pa.array([None], deep)}), tmp_path / "a.parquet", store_schema=False)
+    with pytest.raises(DataError, match=f"too deeply nested.*{limits.NESTING}"):
+        read(tmp_path / "a.parquet")
 
 
 @pytest.mark.parametrize(
