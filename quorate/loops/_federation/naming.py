@@ -10,6 +10,7 @@ import torch
 from pydantic import BaseModel, ConfigDict, Field
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import get_uncompiled_name
 from quorate.network.frames import Count
 
 _MOST_ALIASES = 1024
@@ -52,7 +53,7 @@ def describe_naming(model: nn.Module, sent: Mapping[str, Tensor], buffers: Mappi
     aliases: dict[str, str] = {}
     left_out = 0
     for key, tensor in model.state_dict(keep_vars=True).items():
-        name = key.replace("_orig_mod.", "")
+        name = get_uncompiled_name(key)
         if name in sent or name in buffers:
             continue
         if id(tensor) in names and len(aliases) < _MOST_ALIASES:

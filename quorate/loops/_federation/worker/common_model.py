@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import get_parameter_table
 from quorate.core.errors import QuorateError
 from quorate.loops._federation.parties.terms import wants_exact
 from quorate.loops._federation.parties.validator import Validator
@@ -34,7 +35,7 @@ class ServerModel:
         return self._trained[optimizer]
 
     def _note_untrained(self, module: nn.Module, key: str) -> None:
-        self._has_loaded_frozen |= key in module._parameters
+        self._has_loaded_frozen |= key in get_parameter_table(module)
 
     def require_no_load(self) -> None:
         """Refuse loaded weights, unless the script has put its own back, as after a validation."""

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from quorate.core._flat_views import FlatView
 from quorate.core._host_copies import copy_to_device
+from quorate.core._torch_internals import get_uncompiled_name
 from quorate.core.arithmetic import arithmetic_class
 from quorate.core.errors import QuorateError
 from quorate.exchange.encoding._cpu_kernels import allocate_apart
@@ -106,9 +107,9 @@ class ModelParts:
             for name, buffer in module.named_buffers(prefix, recurse=False):
                 key = name.rpartition(".")[2]
                 if is_statistic(key, buffer) or key == "num_batches_tracked":
-                    statistics[name.replace("_orig_mod.", "")] = buffer
+                    statistics[get_uncompiled_name(name)] = buffer
                 elif Slot(module, key).is_resizable and buffer.layout == torch.strided:
-                    others[name.replace("_orig_mod.", "")] = buffer
+                    others[get_uncompiled_name(name)] = buffer
         return statistics, others
 
     def compute_frozen_checksum(self) -> int:

@@ -13,13 +13,13 @@ from typing import Any
 
 import torch
 
+from quorate.core._torch_internals import TWISTER_WORDS, set_twister_words
 from quorate.core.errors import QuorateError
 from quorate.loops._source import search
 from quorate.loops.script._hooks import replace_methods
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._miniature import list_parameters
 
-_FIRST_WORD, _WORDS = 3, 624  # of the Mersenne twister, in the state of torch's generator as int64
 NOTICE = (
     "Opacus: only the noisy steps leave this worker, and no logged value, batch size or checksum of a batch. Its noise"
     " and batches come from secret seeds. The server still sees how long the steps take, which epsilon does not cover"
@@ -30,10 +30,8 @@ def make_secret_generator(device: torch.device) -> torch.Generator:
     """Return a generator that nobody can predict from the script."""
     generator = torch.Generator(device).manual_seed(secrets.randbits(64))
     if device.type == "cpu":  # which takes only 32 bits of a seed, and anybody can try those
-        state = generator.get_state()
-        words = torch.tensor([secrets.randbits(32) for _ in range(_WORDS)], device="cpu")
-        state.view(torch.int64)[_FIRST_WORD : _FIRST_WORD + _WORDS] = words
-        generator.set_state(state)
+        words = torch.tensor([secrets.randbits(32) for _ in range(TWISTER_WORDS)], device="cpu")
+        set_twister_words(generator, words)
     return generator
 
 
