@@ -44,6 +44,7 @@ from benchmarks.federations.federation_processes import address, start, stop, wi
 from benchmarks.support import network
 from benchmarks.support.figures import data_folder, figure, quartiles, run
 from benchmarks.support.paths import python_command
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.prng import Rand
 from quorate.core.settings import FederationSettings
 from quorate.engines import NullRecorder
@@ -119,7 +120,7 @@ def serve(folder: Path, address: str, size: int, d: int, rounds: int, out: Any) 
         program = partial(federated, optimizer=optimizer, rounds=rounds, cohort=size, gathering=100.0)
         limits = {"update": (training.initial(),)}
         with closing(ServerStore(folder / "run" / "federation")) as store:
-            rules = SessionRules(store.run, {}, lambda kind: limits, SETTINGS, print)
+            rules = SessionRules(store.run, ReleaseRules(), lambda kind: limits, SETTINGS, print)
             trace, record = Trace(size + 1), RoundLog(folder / "run")
             server = FederationServer(
                 store, rules, size, recorder=stamps, trace=trace, round_log=record, facts=dict, rounds=rounds
@@ -153,7 +154,7 @@ def join(folder: Path, address: str, numbers: list[int], d: int) -> None:
         clients = []
         for number in numbers:
             identity = replace(ClientIdentity.load(folder / f"c{number}.json"), addresses=(address,))
-            part = ClientRuntime(answer(number), lambda kind: limits, {}, {"samples": NUMBERS["samples"]})
+            part = ClientRuntime(answer(number), lambda kind: limits, ReleaseRules(), {"samples": NUMBERS["samples"]})
             clients.append(FederationClient(identity, part, folder / f"home-{number}", SETTINGS, lambda text: None))
         await asyncio.gather(*(client.run(100) for client in clients))
 

@@ -16,7 +16,6 @@ from torch import Tensor
 
 from quorate.core.layout import Layout
 from quorate.core.trees import Tree, leaf
-from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm, Averaging
 from quorate.federated.algorithms._personal_layers import PersonalLayers, find_last_entry
@@ -40,24 +39,6 @@ def adapt_to_model(
     uplink = _locate_buffers(uplink, updates.values(), algorithm, layout)
     downlink = _locate_buffers(downlink, broadcast.values(), algorithm, layout)
     return algorithm, uplink, downlink
-
-
-def list_changed_messages(training: Training, algorithm: Algorithm, uplink: Exchange, downlink: Exchange) -> list[str]:
-    """Name what a peer of a version before 0.5 would send in another form, given the results of `adapt_to_model`."""
-    if training.task.rules.before_0_5:
-        return []
-    layout = training.layout
-    changed = []
-    for exchange in (uplink, downlink):
-        has_buffers = exchange.layout is not None and exchange.layout.buffers > 0
-        if has_buffers and not isinstance(exchange.codec, Identity):
-            changed.append("codecs and running statistics")
-    if isinstance(algorithm, PersonalLayers):
-        old_layers = algorithm.personal_layers or (find_last_entry(layout),)
-        keeps_buffers = layout.buffers > 0 and training.task.buffers.name == "local"
-        if keeps_buffers or algorithm._list_personal(layout) != old_layers:
-            changed.append("personal layers")
-    return changed
 
 
 def _resolve_personal_layers(training: Training, algorithm: PersonalLayers) -> PersonalLayers:

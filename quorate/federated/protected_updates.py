@@ -16,7 +16,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
 from quorate.core.settings import PrivacySettings
@@ -36,11 +35,11 @@ NAME, WEIGHT = "protected", "weight"
 """Names of the protected updates in a reply, and of its weight in the sum, in [0, 1]."""
 OPENING = "opening"
 """Name of what a reply holds for the client's auditor; see `quorate.federated.openings`."""
-TERMS, UNIT, ATTEMPT, BUFFER_WORDS = "terms", "weight_unit", "attempt", "buffer_words"
+TERMS, UNIT, ATTEMPT = "terms", "weight_unit", "attempt"
 """Keys in a training request's `numbers`.
 
-They are: the maximum number of updates in the sum times their largest weight; the weight that counts as 1; the number
-of restarts of the round, if any; and, if there are running statistics, the number of words per value.
+They are: the maximum number of updates in the sum times their largest weight; the weight that counts as 1; and the
+number of restarts of the round, if any.
 """
 LOSS_TOO_LARGE, MEASURE_TOO_LARGE = "loss_out_of_range", "measure_out_of_range"
 """Numbers of a reply, 1, if the client's training loss, or its measure of the model, does not fit into the sum."""
@@ -125,8 +124,7 @@ class ProtectedUpdates:
 
     def numbers(self, terms: int, unit: float) -> dict[str, float]:
         """Return the numbers of a training request; see `TERMS`."""
-        words = {BUFFER_WORDS: float(MultiplePrecision.words)} if self.has_buffers else {}
-        return {TERMS: float(terms), UNIT: unit, **words}
+        return {TERMS: float(terms), UNIT: unit}
 
     @property
     def _numbers(self) -> int:
@@ -210,11 +208,6 @@ class ProtectedUpdates:
         Raises:
             QuorateError: if an entry or the weight is out of range, or the request would not protect the updates.
         """
-        if self.has_buffers and request.numbers.get(BUFFER_WORDS) != MultiplePrecision.words:
-            raise RunError(
-                "the server's version of quorate protects running statistics, such as BatchNorm's, in another way",
-                "install the same version on server and clients",
-            )._declare_public(remedy="install the same version on server and clients")
         entries, losses = self.encodings(int(request.numbers[TERMS]))
         weight = self._relative_weight(numbers, request)
         generator = None

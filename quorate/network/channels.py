@@ -45,8 +45,8 @@ def channel_options(settings: FederationSettings, direct: bool = False) -> list[
 
     On Linux, `keepalive_timeout_ms` becomes the socket's `TCP_USER_TIMEOUT` (gRFC A18): the kernel ends a connection
     whose data stay unacknowledged for that long. For the answer to a ping, which may queue behind an upload, gRPC 1.85
-    waits a minute regardless. The server also detects a lost client by its missing heartbeats, `ALIVE` or `KEEPALIVE`,
-    after twice `keepalive`.
+    waits a minute regardless. The server also detects a lost client by its missing heartbeats, after twice
+    `keepalive`.
 
     Args:
         direct: whether to bypass the configured HTTP proxy.

@@ -14,8 +14,16 @@ import grpc
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc.protocol import SERVICE
+from quorate.engines.grpc.protocol import (
+    SERVICE,
+    OtherProtocol,
+    Stamp,
+    find_protocol_problem,
+    require_same_protocol,
+    stamp,
+)
 from quorate.network.channels import call_once, is_certificate_mismatch
 from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 from quorate.network.proxy import explain_proxy_error
@@ -37,8 +45,13 @@ Id = Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]
 Model = TypeVar("Model", bound=BaseModel)
 
 
+def digest_deposit(deposit: str) -> str:
+    """Return the digest by which client and server compare the server's copy of a privacy account."""
+    return hashlib.sha256(deposit.encode()).hexdigest()
+
+
 class _Message(BaseModel):
-    model_config = ConfigDict(extra="ignore", frozen=True)  # later versions may say more
+    model_config = ConfigDict(extra="ignore", frozen=True)  # the JSON also has a `Stamp`
 
 
 class Decision(_Message):
@@ -69,7 +82,7 @@ class Report(_Message):
         decisions: the client's decisions, by training id.
         quorate: the client's version of Quorate.
         deposit: the client's encrypted privacy account, for the server to keep; "": the server already has it.
-        seen_deposit: the digest of the server's copy as the client knows it; None: the client is of version 0.3.
+        seen_deposit: the digest of the server's copy as the client knows it.
     """
 
     seen: int = -1
@@ -77,7 +90,7 @@ class Report(_Message):
     decisions: dict[Id, Decision] = Field(default_factory=dict, max_length=4 * MOST_OFFERED)
     quorate: str = Field(default="", max_length=40)
     deposit: str = Field(default="", max_length=LONGEST_DEPOSIT, pattern="^[A-Za-z0-9+/=]*$")
-    seen_deposit: str | None = Field(default=None, max_length=64)
+    seen_deposit: str = Field(default=digest_deposit(""), max_length=64)
 
 
 class Offer(_Message):
@@ -111,23 +124,21 @@ class Notice(_Message):
     deposit: str | None = None
 
 
-def digest_deposit(deposit: str) -> str:
-    """Return the digest by which client and server compare the server's copy of a privacy account."""
-    return hashlib.sha256(deposit.encode()).hexdigest()
-
-
-def handler(identity: ServerIdentity, answer: Callable[[int, Report], Awaitable[Notice]]) -> Mapping[str, Any]:
+def handler(
+    identity: ServerIdentity, answer: Callable[[int, Report], Awaitable[Notice]], log: Callable[[str], None]
+) -> Mapping[str, Any]:
     """Return the gRPC handler of the `Attend` method, which authenticates a client and answers its report.
 
     Args:
         answer: coroutine function that is called with the client's number and its report.
+        log: callback for the refusal of a client with another protocol.
     """
 
     async def attend(data: bytes, context: Any) -> bytes:
         """Authenticate the client by its certificate, validate its report, and return the answer as JSON."""
         (pem,) = context.auth_context().get("x509_pem_cert", [b""])
         try:
-            number, _ = identity.authenticate_client(pem)
+            number, name = identity.authenticate_client(pem)
         except AccessDenied as error:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, error.problem)
             raise
@@ -135,17 +146,22 @@ def handler(identity: ServerIdentity, answer: Callable[[int, Report], Awaitable[
             await context.abort(grpc.StatusCode.UNAVAILABLE, "it can't read its list of clients")
             raise
         try:
-            report = Report.model_validate_json(data[: _LARGEST + 1])
+            client = Stamp.model_validate_json(data[: _LARGEST + 1])
+            problem = find_protocol_problem(client.protocol, client.quorate)
+            if problem is not None:
+                log(Problem(f"`{name}` was rejected: {problem}"))
+                await context.abort(grpc.StatusCode.PERMISSION_DENIED, problem)
+            report = Report.model_validate_json(data)
         except ValidationError:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the report is invalid")
             raise
-        return (await answer(number, report)).model_dump_json(exclude_defaults=True).encode()
+        return stamp(await answer(number, report))
 
     return {METHOD: grpc.unary_unary_rpc_method_handler(attend)}
 
 
 class Rejected(RunError):
-    """The server does not know this client, or has revoked it."""
+    """The server does not know this client, has revoked it, or uses another protocol."""
 
 
 class _Unreachable(RunError):
@@ -175,15 +191,18 @@ class Connection:
             RunError: if it can't be reached now.
         """
         identity, problems = self._identity, list[str]()
-        method, sent = f"/{SERVICE}/{METHOD}", report.model_dump_json(exclude_defaults=True).encode()
+        method, sent = f"/{SERVICE}/{METHOD}", stamp(report)
         for place in range(len(identity.addresses)):
             at = (self._first + place) % len(identity.addresses)
             try:
                 data = await call_once(identity, identity.addresses[at], self._settings, method, sent, WAIT + _MORE)
                 self._first = at  # which works, and is tried first
+                require_same_protocol(data)
                 return Notice.model_validate_json(data)
+            except OtherProtocol as error:
+                raise Rejected(error.problem) from error
             except ValidationError as error:
-                raise RunError("the server's answer is invalid", "install the server's version") from error
+                raise RunError("the server's answer is invalid") from error
             except grpc.aio.AioRpcError as error:
                 problems.append(_explain_rpc_error(error, identity))
         raise _Unreachable("; ".join(dict.fromkeys(problems)))

@@ -76,8 +76,8 @@ def images(
             (): the smallest and largest value in `folder`, which are stored with the run. A federation needs it.
         model: "cnn", with three convolutions; a pretrained one of `transformers`, such as "microsoft/resnet-50"; or
             your own function: "net.py:Net" is called with the numbers of channels, pixels on a side, and classes.
-        preprocessing: "0.3" reads images without the model's image processor, and with 8 bits. It is for federations
-            of mixed releases; see `docs/upgrading.md`.
+        preprocessing: "0.3" reads images without the model's image processor, and with 8 bits. A client needs it
+            to continue a federation that began with version 0.3.
         classes: the names of all classes; (): the classes found in the data. With this list, a site of a federation may
             lack some classes, and the server needs no data.
         features: the classes as a run stores them; (): they follow from `classes`, or from the data.

@@ -22,12 +22,13 @@ from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.core.files import private_folder, write_atomically
 from quorate.core.log import Problem
 from quorate.core.version import VERSION
-from quorate.engines.grpc.connection import ClientRejected
+from quorate.engines.grpc.connection import ClientRejected, OtherRules
 from quorate.engines.grpc.protocol import PROTOCOL as TRAINING_PROTOCOL
 from quorate.network.addresses import format_address
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
+from quorate.runs.federation._run_rules import RELOADING
 from quorate.runs.federation.client import check_client, partitioned_training, run_with_task
 from quorate.runs.federation.handshake import Log, log_to_stderr, require_federated
 from quorate.runs.recipe import recipe as recipes
@@ -142,6 +143,12 @@ def join(
             try:
                 training_run = _train(identities, recipe, training, home, settings.threads, contribution, log)
                 return run_until_signal(training_run)
+            except OtherRules as error:
+                if recipe.run_rules is not None:
+                    raise
+                log(RELOADING)
+                recipe = replace(recipe, run_rules=error.rules)
+                training = partitioned_training(recipe, data, recipe.workers)
             except ClientRejected:
                 rejected = 1 if contribution.updates > before else rejected + 1
                 if rejected > 1 or all(_query_certificate(enrolment, identity.cert).valid for identity in identities):

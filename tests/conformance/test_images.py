@@ -11,7 +11,7 @@ from PIL import Image
 
 import quorate
 from quorate.core.errors import DataError, RecipeError
-from quorate.runs.federation.agreement import fingerprints, require_common_scale
+from quorate.runs.federation.agreement import require_common_scale
 from quorate.runs.federation.client import run_client
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks.images import images
@@ -276,12 +276,3 @@ def test_a_checkpoint_in_bfloat16_is_trained_in_float32(tmp_path, family, withou
     path = tmp_path / "base" / "preprocessor_config.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"image_mean": [0.1, 0.2, 0.3]}))
     assert quorate.load(tmp_path / "run").predict(tmp_path / "all") == before  # the run has its own processor
-
-
-@pytest.mark.integration
-def test_sites_of_version_0_3_are_refused_only_if_they_would_prepare_images_in_another_way(tmp_path):
-    def settings(**task):
-        return fingerprints(resolve(RECIPE | {"task": {"name": "images", **task}}, "recipe", tmp_path)).keys()
-
-    assert "setting task.preprocessing" in settings(model="microsoft/resnet-50")
-    assert "setting task.preprocessing" not in settings(model="microsoft/resnet-50", preprocessing="0.3") | settings()

@@ -16,22 +16,21 @@ from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.protocol import (
     FROM_SERVERS,
     METHOD,
-    PROTOCOL,
     SERVICE,
-    Hello,
     Piece,
     Ready,
     Refusal,
     ReplyHeader,
     RequestHeader,
+    make_hello,
 )
 from quorate.network.channels import channel_options
 from quorate.network.frames import MessageHeader, frame, unframe
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.network.serialization import Blob
+from quorate.runs.federation.agreement import fingerprints
 from quorate.runs.federation.client import run_client
-from quorate.runs.federation.handshake import configuration_hashes
 from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import Recipe, parse
 
@@ -191,8 +190,7 @@ class ScriptedClient:
         Args:
             busy: the id of the request that the client is processing or has replied to.
         """
-        agreed = configuration_hashes(self.lab.recipe)
-        await self.send(Hello(protocol=PROTOCOL, configuration=agreed, facts={"samples": 9.0}))
+        await self.send(make_hello({"samples": 9.0, **fingerprints(self.lab.recipe)}))
         await self.send(Ready(held=(), busy=busy))
 
     async def request(self) -> RequestHeader:

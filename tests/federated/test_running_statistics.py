@@ -11,7 +11,6 @@ from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.client import make_client
 from quorate.federated.round_log import read_rounds
 from quorate.runs import final_model
-from quorate.runs.federation.agreement import buffer_protection_facts
 from quorate.runs.proofs import server_audit
 from quorate.runs.recipe.recipe import resolve
 from tests.conformance.federated import references
@@ -108,9 +107,7 @@ def test_real_clients_train_the_model_of_the_simulation(tmp_path):
 def test_run_of_0_4_keeps_its_personal_layer_and_messages(tmp_path):
     recipe = resolve(build_tables(algorithm={"name": "fed_per"}, codec=RANDOM_K), "federation", tmp_path)
     training = recipe.training(4, None)
-    assert len(buffer_protection_facts(make_client(recipe.program, training, recipe.exchange, 4))) == 2
     training.task = replace(training.task, rules=RULES_OF_0_4)
     old = make_client(recipe.program, training, recipe.exchange, 4)
     assert old.algorithm.personal_layers == ("norm",)
     assert len(old.uplink.emits(training.initial())) == 1
-    assert not buffer_protection_facts(old)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RecipeError
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc import renewal
@@ -110,9 +111,9 @@ def test_a_refusal_is_logged_with_its_status_and_what_to_do(folder, tmp_path, st
     log = []
 
     async def act(client):
-        runtime = ClientRuntime(lambda *_: None, lambda kind: {}, {}, {})
+        runtime = ClientRuntime(lambda *_: None, lambda kind: {}, ReleaseRules(), {})
         connection = (
-            RelayClient(client, {}, {}, lambda participation: None, SETTINGS, log.append)
+            RelayClient(client, ReleaseRules(), {}, lambda participation: None, SETTINGS, log.append)
             if relayed
             else FederationClient(client, runtime, tmp_path, SETTINGS, log.append)
         )

@@ -11,7 +11,6 @@ import torch
 import quorate
 from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RecipeError
-from quorate.runs.federation.agreement import fingerprints
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks.data._token_rows import TokenRows
@@ -98,14 +97,6 @@ def test_only_earlier_runs_and_own_models_have_one_width(tmp_path, model, is_old
     recipe = resolve(make_recipe(tmp_path, model), "recipe", tmp_path)
     task = replace(recipe, run_rules=ReleaseRules(before_0_6=is_old)).task(tmp_path)
     assert task.train.take(torch.arange(2), recipe.rand)[0].shape == (2, width)
-
-
-@pytest.mark.parametrize("audits", [0, 1])
-def test_audited_federations_agree_on_the_padding(tmp_path, audits):
-    program = {"name": "federated", "rounds": 1, "audits": audits}
-    recipe = resolve(make_recipe(tmp_path) | {"workers": 3, "program": program}, "recipe", tmp_path)
-    earlier = replace(recipe, run_rules=ReleaseRules(before_0_6=True))
-    assert sum("padding" in key for key in fingerprints(recipe).keys() - fingerprints(earlier).keys()) == audits
 
 
 @pytest.mark.integration

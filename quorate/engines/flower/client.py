@@ -16,7 +16,6 @@ from typing import Any, cast
 from quorate.core import locks
 from quorate.core.errors import QuorateError
 from quorate.engines.flower.messages import (
-    PROTOCOL,
     IdentityReply,
     IdentityRequest,
     TaskHeader,
@@ -27,7 +26,7 @@ from quorate.engines.flower.messages import (
 )
 from quorate.engines.grpc.client_runtime import ClientRuntime, compute_reply
 from quorate.engines.grpc.client_storage import ClientStore
-from quorate.engines.grpc.protocol import Failed, ReplyHeader
+from quorate.engines.grpc.protocol import Failed, ReplyHeader, make_hello
 from quorate.federated import Request
 from quorate.network.frames import MalformedMessage
 
@@ -58,14 +57,7 @@ class FlowerClient:
             MalformedMessage: if it is another message.
         """
         read_record(content, (IdentityRequest,))
-        return to_record(
-            IdentityReply(
-                protocol=PROTOCOL,
-                number=self.number,
-                configuration=dict(self.runtime.configuration),
-                facts=dict(self.runtime.facts),
-            )
-        )
+        return to_record(IdentityReply(number=self.number, **dict(make_hello(self.runtime.facts))))
 
     def handle(self, content: Any) -> Any:
         """Return the reply to a request, or the reason of a failure, as a RecordDict.

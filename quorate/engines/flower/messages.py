@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+from typing import Any
 
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
-from pydantic import Field, ValidationError
+from pydantic import ValidationError
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.messages import Message
+from quorate.engines.grpc.protocol import Greeting, Hello
 from quorate.network.frames import HEADER_BYTES, Count, Id, MalformedMessage, MessageHeader, Name, Numbers, Specs
 from quorate.network.serialization import byte_ranges, describe_mismatch, deserialize
 
-PROTOCOL = 2
 _HEADER, _TENSORS, _BYTES = "quorate", "quorate.tensors", "bytes"
+_RULES = "rules"
 
 
 class IdentityRequest(MessageHeader):
@@ -29,14 +31,17 @@ class IdentityRequest(MessageHeader):
     protocol: Count
 
 
-class IdentityReply(MessageHeader):
-    """A node's identity: the number of its client, hashes of its recipe's tables, and facts about itself."""
+class NodeGreeting(Greeting):
+    """The part of `IdentityReply` that states the node's protocol and release."""
 
     kind = "present"
-    protocol: Count
+
+
+class IdentityReply(Hello):
+    """A node's identity: the number of its client, and facts about itself."""
+
+    kind = "present"
     number: Count
-    configuration: Annotated[dict[Name, Name], Field(max_length=64)]
-    facts: Numbers
 
 
 class TaskHeader(MessageHeader):
@@ -58,13 +63,25 @@ class TaskHeader(MessageHeader):
     bytes: Count
 
 
-def to_record(header: MessageHeader, content: bytes = b"") -> Any:
-    """Return a message as a RecordDict."""
+def to_record(header: MessageHeader, content: bytes = b"", rules: ReleaseRules | None = None) -> Any:
+    """Return a message as a RecordDict.
+
+    Args:
+        rules: the run's rules, which the server states in each message, since a node loads its task for each.
+    """
     config = ConfigRecord({"kind": header.kind, "header": header.model_dump_json()})
+    if rules is not None:
+        config[_RULES] = " ".join(rules.list_names())
     if not content:
         return RecordDict({_HEADER: config})
     array = Array("uint8", (len(content),), "quorate", content)
     return RecordDict({_HEADER: config, _TENSORS: ArrayRecord({_BYTES: array})})
+
+
+def read_rules(content: Any) -> ReleaseRules:
+    """Return the run's rules, given a message of the server."""
+    names = content.config_records.get(_HEADER, {}).get(_RULES, "")
+    return ReleaseRules.from_names(str(names).split())
 
 
 def read_record(content: Any, expected: Sequence[type[MessageHeader]]) -> tuple[MessageHeader, bytes]:

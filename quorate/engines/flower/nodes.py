@@ -11,20 +11,20 @@ from typing import Any, cast
 
 from flwr.app import Message
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.messages import Message as Tensors
 from quorate.core.settings import FederationSettings
 from quorate.engines.flower.messages import (
-    PROTOCOL,
     IdentityReply,
     IdentityRequest,
+    NodeGreeting,
     TaskHeader,
     read_record,
     to_record,
     validate_tensors,
 )
-from quorate.engines.grpc._table_reading import infer_reading_problem
-from quorate.engines.grpc.admission import UNCHECKED_BASE, base_model_problem, is_base_unchecked, without_fingerprints
-from quorate.engines.grpc.protocol import Failed, ReplyHeader
+from quorate.engines.grpc.admission import client_facts, recipe_problem
+from quorate.engines.grpc.protocol import PROTOCOL, RELEASE, Failed, ReplyHeader, find_protocol_problem
 from quorate.engines.grpc.server_storage import StoredReply, move_into_place, stored_reply
 from quorate.federated import ClientFailure
 from quorate.network.frames import MalformedMessage
@@ -39,13 +39,13 @@ class NodeLimits:
     """The requirements that Flower nodes and their replies must meet.
 
     Args:
-        configuration: hashes of the recipe's tables, by key.
+        rules: the rules of earlier releases that the run keeps.
         limits: returns the largest tensors that a reply may contain, given the kind of request.
         settings: timeouts.
-        fingerprints: digests of the server's base model, and its reading of tables, keyed like the nodes' facts.
+        fingerprints: the server's fingerprints, keyed like the nodes' facts.
     """
 
-    configuration: Mapping[str, str]
+    rules: ReleaseRules
     limits: Callable[[str], Mapping[str, Tensors]]
     settings: FederationSettings
     fingerprints: Mapping[str, float] = field(default_factory=dict)
@@ -151,7 +151,7 @@ class Nodes:
         self._identifying = {
             id: node for id, node in self._identifying.items() if self._last_seen[node] >= now - _RETRY_SECONDS
         }
-        content = to_record(IdentityRequest(protocol=PROTOCOL))
+        content = to_record(IdentityRequest(protocol=PROTOCOL), rules=self._limits.rules)
         messages = [Message(content, dst_node_id=node, message_type="query") for node in new]
         for node, id in zip(new, self._grid.push_messages(messages) if messages else [], strict=False):
             if id:
@@ -164,6 +164,9 @@ class Nodes:
             if message.has_error():
                 error = f"it could not identify itself: {_describe_flower_error(message)}"
             else:
+                greeting = cast(NodeGreeting, read_record(message.content, (NodeGreeting,))[0])
+                error = find_protocol_problem(greeting.protocol, greeting.configuration.get(RELEASE))
+            if error is None:
                 header = cast(IdentityReply, read_record(message.content, (IdentityReply,))[0])
                 error = self._identity_error(node, header)
         except MalformedMessage as malformed:
@@ -172,21 +175,12 @@ class Nodes:
             self._retry_at[node] = now + _RETRY_SECONDS
             self._log(f"node {node} is rejected: {error}")
             return
-        self._node[header.number], self.facts[header.number] = node, without_fingerprints(header.facts)
-        if is_base_unchecked(header.facts, self._limits.fingerprints):
-            self._log(f"node {node} may have another base model: {UNCHECKED_BASE}")
+        self._node[header.number], self.facts[header.number] = node, client_facts(header)
         self._log(f"node {node} is client {header.number}")
 
     def _identity_error(self, node: int, header: IdentityReply) -> str | None:
         """Return the reason to reject a node's identity, or None if it is acceptable."""
-        own = self._limits.configuration
-        if header.protocol != PROTOCOL:
-            return f"it uses version {header.protocol} of the protocol, not {PROTOCOL}"
-        differ = [key for key in sorted({*own, *header.configuration}) if own.get(key) != header.configuration.get(key)]
-        if differ:
-            return f"its recipe differs in {', '.join(differ)}"
-        fingerprints = self._limits.fingerprints
-        problem = base_model_problem(header.facts, fingerprints) or infer_reading_problem(header.facts, fingerprints)
+        problem = recipe_problem(header, self._limits.fingerprints)
         if problem is not None:
             return problem
         if header.number >= self._size:
@@ -207,7 +201,7 @@ class Nodes:
         timeout = self._limits.settings.answer
         messages = [
             Message(
-                to_record(request.header, request.content),
+                to_record(request.header, request.content, self._limits.rules),
                 dst_node_id=self._node[request.client],
                 message_type="train",
                 ttl=timeout,

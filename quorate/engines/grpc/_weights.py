@@ -100,7 +100,7 @@ async def _download_from(
 ) -> Path:
     header = await call_once(identity, address, settings, _CALL, b"", _TIMEOUT)
     if len(header) != _HEADER.size:
-        raise RunError("the server's description of its weights is invalid", "install the server's version of quorate")
+        raise RunError("the server's description of its weights is invalid")
     digest, size = _HEADER.unpack(header)
     if expected not in (None, digest.hex()):
         raise Forbidden("the server has other weights than those that the recipe names", "submit the recipe again")

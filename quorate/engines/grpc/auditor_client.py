@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import torch
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core._thread_count import initialize_thread_count
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
@@ -19,10 +20,11 @@ from quorate.engines.grpc._reconnection import ReconnectingClient
 from quorate.engines.grpc.auditor_protocol import METHOD, AnnouncedTask, AuditChunk, AuditorHello, AuditRequest, Verdict
 from quorate.engines.grpc.connection import (
     ClientRejected,
+    OtherRules,
     ServerUnreachable,
     read_message,
 )
-from quorate.engines.grpc.protocol import SERVICE, End, Hello, Refusal, Welcome
+from quorate.engines.grpc.protocol import SERVICE, End, Hello, Refusal, RunRules, Welcome
 from quorate.federated import InMemoryReply, Reply, Request
 from quorate.network.channels import channel_options, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame
@@ -104,7 +106,9 @@ class AuditorClient(ReconnectingClient[None]):
             runtime = await loop.run_in_executor(self._pool, self._load, task.settled)
             for message in (runtime.hello, runtime.keys):
                 await call.write(frame(message))
-            await _receive(call, (Welcome,), stall)
+            welcome, _ = await _receive(call, (Welcome, RunRules), stall)
+            if isinstance(welcome, RunRules):
+                raise OtherRules(ReleaseRules.from_names(welcome.names))
             self._has_connected = True
             self._log(f"connected to federation `{self._identity.federation}` as auditor `{self._identity.name}`")
             try:

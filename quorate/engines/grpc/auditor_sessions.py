@@ -11,9 +11,9 @@ import grpc
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.settings import AuditorSettings
-from quorate.engines.grpc.admission import recipe_problem, version_problem
+from quorate.engines.grpc.admission import correct_rules, recipe_problem
 from quorate.engines.grpc.auditor_protocol import AnnouncedTask, AuditChunk, AuditorHello, AuditRequest, Verdict
-from quorate.engines.grpc.protocol import End, Hello, Refusal, Welcome
+from quorate.engines.grpc.protocol import End, OtherProtocol, Refusal, Welcome, read_hello
 from quorate.engines.grpc.server import FederationServer, wait_until
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.federated import Reply, Request
@@ -135,15 +135,15 @@ class AuditorSessions:
         auditor: AuditorSettings | None = None
         try:
             number, auditor = self._authenticate(pem)
-            await self._admit(number, auditor, context)
-            await self._forward_audits(auditor, pem, context)
+            if await self._admit(number, auditor, context):
+                await self._forward_audits(auditor, pem, context)
         except (QuorateError, OSError) as error:
             why = error.problem if isinstance(error, QuorateError) else "the server can't read its list of clients"
             why = f"it has sent {why}" if isinstance(error, MalformedMessage) else why
             if auditor is not None:
                 self._refusals[auditor.name] = why
             self._rules.log(Problem(f"an auditor was rejected: {why}"))
-            await context.write(frame(Refusal(why=why, final=isinstance(error, AccessDenied))))
+            await context.write(frame(Refusal(why=why, final=isinstance(error, AccessDenied | OtherProtocol))))
         except (EOFError, grpc.aio.BaseError):
             pass  # it connects again, and is asked again
         finally:
@@ -161,12 +161,18 @@ class AuditorSessions:
             raise AccessDenied(f"`{name}` has the number of a client, {number}: invite auditors after all clients")
         return number, auditor
 
-    async def _admit(self, number: int, auditor: AuditorSettings, context: Any) -> None:
-        """Compare an auditor's recipe with the server's, and connect it."""
+    async def _admit(self, number: int, auditor: AuditorSettings, context: Any) -> bool:
+        """Compare an auditor's recipe with the server's, and connect it; return False if it must first change rules."""
         rules = self._rules
         await context.write(frame(AnnouncedTask(settled=self._settled)))
-        hello, own = await _read(context, Hello), await _read(context, AuditorHello)
-        problem = version_problem(hello) or recipe_problem(hello, rules.configuration, rules.fingerprints)
+        # Both are read before any answer: an auditor whose second write fails would connect again without reading it.
+        first, second = await _receive(context), await _receive(context)
+        hello, own = read_hello(first), _parse(second, AuditorHello)
+        correction = correct_rules(hello, rules.release)
+        if correction is not None:
+            await context.write(frame(correction))
+            return False
+        problem = recipe_problem(hello, rules.fingerprints)
         if problem is None and own.tolerance != self._tolerance:
             problem = f"its recipe has `tolerance = {own.tolerance:g}`, and the server's {self._tolerance:g}"
         clients = [client for client, each in enumerate(self._auditors) if each is auditor]
@@ -184,6 +190,7 @@ class AuditorSessions:
         self._refusals.pop(auditor.name, None)
         self._server.sessions.changed.set()
         rules.log(f"auditor `{auditor.name}` is connected")
+        return True
 
     async def _forward_audits(self, auditor: AuditorSettings, pem: bytes, context: Any) -> None:
         """Send an auditor the uploads selected for audit, and record its verdicts, until the run is finished."""
@@ -215,7 +222,7 @@ class AuditorSessions:
             for content in audit.contents:
                 for start in range(0, content.bytes, content.chunk):
                     await context.write(frame(AuditChunk(), *content.chunk_at(start // content.chunk)))
-            verdict = await _read(context, Verdict)
+            verdict = _parse(await _receive(context), Verdict)
             if audit.confirmed is None:
                 audit.confirmed = verdict.confirmed
             sessions.changed.set()
@@ -232,16 +239,16 @@ class AuditorSessions:
         await wait_until(self._server.sessions, lambda: not self._streams, _END_SECONDS)
 
 
-async def _read(context: Any, expected: type[H]) -> H:
-    """Return an auditor's next message.
-
-    Raises:
-        EOFError: if its stream has ended.
-        MalformedMessage: if it is of another kind, or invalid.
-    """
-    data = await context.read()
+async def _receive(context: Any) -> bytes:
+    """Return an auditor's next message; raise `EOFError` if its stream has ended."""
+    data: bytes = await context.read()
     if data is grpc.aio.EOF:
         raise EOFError
+    return data
+
+
+def _parse(data: bytes, expected: type[H]) -> H:
+    """Return a message's header; raise `MalformedMessage` if it is of another kind, or invalid."""
     header, _ = unframe(data, (expected,))
     assert isinstance(header, expected)
     return header

@@ -37,17 +37,17 @@ from quorate.engines.grpc.connection import (
 from quorate.engines.grpc.data_comparison import await_welcome
 from quorate.engines.grpc.peers.exchange import PeerExchange
 from quorate.engines.grpc.protocol import (
-    ALIVE,
     ENOUGH_REPLIES,
     FROM_SERVERS,
     METHOD,
     NO_REQUEST,
-    PROTOCOL,
+    RULES,
     SERVICE,
     Chunk,
     End,
     Failed,
-    Hello,
+    Heartbeat,
+    Note,
     Piece,
     Ready,
     Refusal,
@@ -55,7 +55,8 @@ from quorate.engines.grpc.protocol import (
     RequestHeader,
     RequestState,
     Welcome,
-    trim_facts,
+    format_rules,
+    make_hello,
 )
 from quorate.network.background import start_task
 from quorate.network.channels import _choose_window, channel_options, open_channel
@@ -190,11 +191,10 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
     async def _run_stream(self, address: str) -> dict[str, float | None]:
         """Open a stream, and process messages until the run is finished."""
         identity, settings, runtime = self._identity, self._settings, self._runtime
-        facts = trim_facts({**runtime.facts, **await self._peers.open_port(address)})
+        facts = {**runtime.facts, **await self._peers.open_port(address)}
         async with open_channel(identity, address, [*channel_options(settings), *_choose_window(address)]) as channel:
             call = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
-            hello = Hello(protocol=PROTOCOL, configuration=dict(runtime.configuration), facts=facts)
-            await call.write(frame(hello))
+            await call.write(frame(make_hello(facts, {RULES: format_rules(runtime.rules)})))
             welcome = self._raise_if_refused(await await_welcome(call, runtime.compare, self._log, settings.stall))
             if not isinstance(welcome, Welcome):
                 raise MalformedMessage(f"`{welcome.kind}` instead of `{Welcome.kind}`")
@@ -225,7 +225,7 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
         interval = self._settings.keepalive
         with suppress(ServerUnreachable):
             while self._call is call and not self._ended:
-                await self._send(Failed(id=ALIVE, why=str(interval)))
+                await self._send(Heartbeat(interval=interval))
                 await asyncio.sleep(interval)
 
     async def _receive(self, call: Any, timeout: float | None = None) -> tuple[MessageHeader, memoryview]:
@@ -273,8 +273,8 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
             await self._throttle(len(content))
             self._peers.chunk_arrived(header.sha256)
             self._start_if_complete()
-        elif isinstance(header, RequestState) and header.id == NO_REQUEST:
-            self._log(f"the server says: {header.why}")
+        elif isinstance(header, Note):
+            self._log(f"the server says: {header.text}")
         elif isinstance(header, RequestState) and header.id == self._request:
             if header.state == "open":
                 self._upload_reply(header.start)

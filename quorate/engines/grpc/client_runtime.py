@@ -8,6 +8,7 @@ from pathlib import Path
 
 from torch import Tensor
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
@@ -27,7 +28,7 @@ class ClientRuntime:
     Args:
         handle: `(memory, request) -> (memory, reply)`; it runs in a thread.
         limits: returns the largest tensors allowed for a kind of request; raises QuorateError for an unknown kind.
-        configuration: hashes of the recipe's tables, by key.
+        rules: the rules of earlier releases by which the client has loaded its task.
         facts: numeric facts about the client, such as `samples`.
         problem: error that prevents the client from training; the client reports it to the server and exits.
         enter: callback that receives the client's state folder for the run, before each request.
@@ -41,7 +42,7 @@ class ClientRuntime:
 
     handle: Callable[[Tree, Request], tuple[Tree, InMemoryReply]]
     limits: Callable[[str], Mapping[str, Message]]
-    configuration: Mapping[str, str]
+    rules: ReleaseRules
     facts: Mapping[str, float]
     problem: QuorateError | None = None
     enter: Callable[[Path], None] = lambda folder: None

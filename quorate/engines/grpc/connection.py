@@ -8,6 +8,7 @@ from typing import Any
 
 import grpc
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import QuorateError, RunError
 from quorate.network.channels import is_task_cancelled
 from quorate.network.frames import MalformedMessage, MessageHeader, unframe
@@ -21,6 +22,14 @@ class ServerUnreachable(Exception):
 
 class ClientRejected(RunError):
     """The server rejects this client for the rest of the run."""
+
+
+class OtherRules(ClientRejected):
+    """The server's run has other `ReleaseRules` than this client, which may load its task by them and connect again."""
+
+    def __init__(self, rules: ReleaseRules) -> None:
+        super().__init__("the server's run follows the rules of another release", "start this client again")
+        self.rules = rules
 
 
 async def read_message(

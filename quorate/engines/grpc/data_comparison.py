@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError
 from quorate.core.log import Problem
 from quorate.engines.grpc.admission import columns_problem
-from quorate.engines.grpc.connection import read_message
-from quorate.engines.grpc.protocol import COMPARES, Compared, DataDescription, Hello, Refusal, Welcome
+from quorate.engines.grpc.connection import OtherRules, read_message
+from quorate.engines.grpc.protocol import COMPARES, Compared, DataDescription, Hello, Refusal, RunRules, Welcome
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.grpc.stream import ClientStream
 from quorate.network.frames import MessageHeader, frame
@@ -43,9 +44,12 @@ async def await_welcome(call: Any, compare: Compare, log: Callable[[str], None],
 
     Raises:
         DataError: if the data can't be used for a common model; the server is informed.
+        OtherRules: if the run follows other rules than this client.
     """
     expected = (Welcome, Refusal)
-    header, _ = await read_message(call, (*expected, DataDescription), seconds)
+    header, _ = await read_message(call, (*expected, RunRules, DataDescription), seconds)
+    if isinstance(header, RunRules):
+        raise OtherRules(ReleaseRules.from_names(header.names))
     if not isinstance(header, DataDescription):
         return header
     found = compare(header.data)

@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 
 from quorate.core.errors import RunError
+from quorate.core.log import log_to_stderr
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc import questions, renewal
 from quorate.engines.grpc.protocol import METHOD, SERVICE
@@ -118,6 +119,7 @@ async def listening(
     reply: Reply | None = None,
     streams: Mapping[str, Serve] | None = None,
     may_grow: bool = False,
+    log: Callable[[str], None] = log_to_stderr,
 ) -> AsyncIterator[int]:
     """Listen for clients at HOST:PORT while the context lasts, and yield the port; port 0 picks a free one.
 
@@ -127,11 +129,12 @@ async def listening(
         reply: handler for the questions that clients ask before they take part; None if there are none.
         streams: handlers for the streams of participants other than clients, by method name.
         may_grow: whether any number of further clients may be invited while the server runs.
+        log: callback for the refusal of a client that asks in another protocol.
 
     Raises:
         RunError: if the server can't listen at the address.
     """
-    others = {} if reply is None else {questions.METHOD: questions.handler(identity, reply)}
+    others = {} if reply is None else {questions.METHOD: questions.handler(identity, reply, log)}
     others |= {name: grpc.stream_stream_rpc_method_handler(each) for name, each in (streams or {}).items()}
     if (shared := _SHARED.get()) is not None:
         async with shared.serving(serve, others) as port:

@@ -6,11 +6,13 @@ recipe's components send before memory is allocated for them.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, Any
 
-from pydantic import ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RunError
 from quorate.core.version import VERSION
 from quorate.network.frames import (
@@ -29,54 +31,56 @@ from quorate.tasks.data.description import Description
 
 PROTOCOL = 2
 """The version of all messages between machines; raise it whenever one of them changes."""
-RELEASE = "quorate"
+RELEASE = "release"
 """The key in a greeting's `configuration` that holds the sender's release."""
+RULES = "rules"
+"""The key in a greeting's `configuration` that holds `format_rules` of the rules by which a client has its task."""
 METHOD = "Talk"
 SERVICE = "quorate.Federation"
 NO_REQUEST = "0" * 32
-"""The id in messages that belong to no request.
-
-In `Failed` it marks the reason why the client exits; in `RequestState`, a note for the client's log. Version 0.1
-ignores both.
-"""
-ALIVE = "f" * 32
-"""The id that marks a `Failed` message as a client's heartbeat, which carries the seconds until the next one.
-
-Servers that don't know this id ignore the message.
-"""
+"""The id of a `Failed` that holds the reason why the client exits."""
 KEEPALIVE = "keepalive"
 """The fact in `Hello` that holds the heartbeat interval, in seconds, of a client whose messages are relayed.
 
-The client repeats its acknowledgement at this interval to show that it is alive. Clients without this fact don't.
+The client repeats its acknowledgement at this interval to show that it is alive.
 """
 SETTING, FILE = "setting ", "file "
 """Prefixes of facts in `Hello` that are fingerprints: of a setting, and of a file of the task's code."""
 LIMIT = "limit "
 """Prefix of the facts in `Hello` that are limits, which a client may set more strictly than the server's recipe."""
 COLUMNS = "columns"
-"""The fact in `Hello` that is a fingerprint of the names of the table's columns."""
+"""The fact in `Hello` that is a fingerprint of the table's column names; it begins all such facts."""
 COMPARES = f"{COLUMNS} and values"
-"""The fact in `Hello` that marks a client as able to compare data; only such clients are sent `DataDescription`."""
+"""The fact in `Hello` that marks a client with data of its own to compare; only such clients are sent `DataDescription`."""
 CLASSES = f"{COLUMNS} of classes"
-"""The fact in `Hello` that is a fingerprint of the names of the classes; earlier servers ignore it by its prefix."""
-BASE_WEIGHTS, BASE_PREPROCESSOR = f"{COLUMNS} of base weights", f"{COLUMNS} of base preprocessor"
+"""The fact in `Hello` that is a fingerprint of the names of the classes."""
+BASE = "base "
+"""Prefix of the facts in `Hello` on the parts of a model that training never sends."""
+BASE_WEIGHTS, BASE_PREPROCESSOR = f"{BASE}weights", f"{BASE}preprocessor"
 """Facts in `Hello` that are fingerprints of the pretrained model's weights, and of its tokenizer or image processor."""
-FROZEN = f"{COLUMNS} of frozen parameters"
+FROZEN = f"{BASE}frozen parameters"
 """The fact in `Hello` that is a fingerprint of the frozen parameters of a model that the task's own code builds."""
-_UNTRAINED = f"{COLUMNS} of untrained weights"
+_UNTRAINED = f"{BASE}untrained weights"
 """The fact in `Hello` that is a fingerprint of the tensors in the task's `weights` that training leaves unchanged."""
-BASE_REVISION = "base revision "
+BASE_REVISION = f"{BASE}revision "
 """Prefix of a server fingerprint whose name ends with the base model's NAME@REVISION, for use in refusal messages."""
-PROTECTED_BUFFERS = "protected buffers"
-"""The fact in `Hello` with the number of words that protect each running statistic; clients before 0.3 lack it."""
-HAS_SEAL = f"{COLUMNS} encrypted by SEAL"
-"""The fact in `Hello` that marks a client as able to encrypt with SEAL; earlier servers ignore it by its prefix."""
+HAS_SEAL = "has SEAL"
+"""The fact in `Hello` that marks a client as able to encrypt with SEAL."""
 ENOUGH_REPLIES = "enough others have replied"
 """The reason for dropping a secure aggregation request that other clients have answered; clients don't log it."""
 
 
 class OtherProtocol(RunError):
-    """A peer uses another protocol than this server; `problem` is the text of its refusal."""
+    """The other side uses another protocol; `problem` names both versions and the remedy."""
+
+
+class Stamp(BaseModel):
+    """The sender's protocol and release, which no release may change, in a message that is plain JSON; see `stamp`."""
+
+    model_config = ConfigDict(extra="ignore", frozen=True)
+
+    protocol: Count = 1
+    quorate: Annotated[str, Field(max_length=40)] = ""
 
 
 class Greeting(MessageHeader):
@@ -97,6 +101,16 @@ class Hello(Greeting):
 
     model_config = ConfigDict(extra="forbid")
     facts: Numbers
+
+
+class RunRules(MessageHeader):
+    """The server's reply to the `Hello` of a client that follows other `ReleaseRules` than the run; the stream ends.
+
+    The client loads its task again by the named rules, and then connects again.
+    """
+
+    kind = "rules"
+    names: Annotated[tuple[Name, ...], Field(max_length=64)]
 
 
 class DataDescription(MessageHeader):
@@ -197,6 +211,20 @@ class Failed(MessageHeader):
     why: Annotated[str, Field(max_length=2000)]
 
 
+class Heartbeat(MessageHeader):
+    """A client's sign of life, with the seconds until the next one."""
+
+    kind = "alive"
+    interval: float
+
+
+class Note(MessageHeader):
+    """A text of the server for the client's log."""
+
+    kind = "note"
+    text: Annotated[str, Field(max_length=2000)]
+
+
 class RequestState(MessageHeader):
     """The server's state of a request: "open", its reply is expected from byte `start` on; "accepted"; or "dropped"."""
 
@@ -214,8 +242,8 @@ class End(MessageHeader):
     measures: dict[str, float | None]
 
 
-FROM_CLIENTS = (Hello, Ready, ReplyHeader, Piece, Failed)
-FROM_SERVERS = (Welcome, Refusal, RequestHeader, Chunk, RequestState, End)
+FROM_CLIENTS = (Hello, Ready, ReplyHeader, Piece, Failed, Heartbeat)
+FROM_SERVERS = (Welcome, Refusal, RequestHeader, Chunk, RequestState, Note, End)
 
 
 def find_protocol_problem(protocol: int, release: str | None) -> str | None:
@@ -228,10 +256,41 @@ def find_protocol_problem(protocol: int, release: str | None) -> str | None:
     """
     if protocol == PROTOCOL:
         return None
+    return _describe_protocols(protocol, release, PROTOCOL, VERSION)
+
+
+def _describe_protocols(protocol: int, release: str | None, of_server: int, server_release: str) -> str:
+    """Return the text that names the versions of a peer and its server, and the remedy."""
+    unstated = "0.9 or earlier"
     return (
-        f"it runs quorate {release or '0.9 or earlier'} (protocol {protocol}), but the server runs quorate {VERSION}"
-        f" (protocol {PROTOCOL}): install the server's version on all machines, and repeat the same command"
+        f"it runs quorate {release or unstated} (protocol {protocol}), but the server runs quorate"
+        f" {server_release or unstated} (protocol {of_server}): install the server's version on all machines, and"
+        " repeat the same command"
     )
+
+
+def stamp(message: BaseModel) -> bytes:
+    """Return a message as JSON, with this side's `Stamp`."""
+    fields: dict[str, Any] = json.loads(message.model_dump_json(exclude_defaults=True))
+    return json.dumps(fields | {"protocol": PROTOCOL, "quorate": VERSION}, ensure_ascii=False).encode()
+
+
+def require_same_protocol(answer: bytes) -> None:
+    """Check the `Stamp` of a server's answer.
+
+    Raises:
+        OtherProtocol: if the server uses another protocol.
+        ValidationError: if the answer is no JSON object.
+    """
+    server = Stamp.model_validate_json(answer)
+    if server.protocol != PROTOCOL:
+        problem = _describe_protocols(PROTOCOL, VERSION, server.protocol, server.quorate)
+        raise OtherProtocol(f"this client can't take part: {problem}")
+
+
+def format_rules(rules: ReleaseRules) -> str:
+    """Return the text by which a client states its rules under `RULES`."""
+    return " ".join(rules.list_names())
 
 
 def make_hello(facts: Mapping[str, float], configuration: Mapping[str, str] | None = None) -> Hello:

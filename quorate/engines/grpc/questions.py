@@ -13,9 +13,10 @@ import grpc
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.connection import invalid_certificate_error
-from quorate.engines.grpc.protocol import SERVICE, Compared
+from quorate.engines.grpc.protocol import SERVICE, Compared, Stamp, find_protocol_problem, require_same_protocol, stamp
 from quorate.network.channels import call_once, is_certificate_mismatch
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 
@@ -29,11 +30,10 @@ class Question(BaseModel):
 
     Args:
         comparison: sequence number of the client's last comparison of its data with the other sites'; 0 if none.
-            Servers that request no comparison don't know this key, and are not sent it.
         compared: result of that comparison.
     """
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="ignore", frozen=True)  # the JSON also has a `Stamp`
 
     own: Annotated[tuple[dict[str, Any], ...], Field(max_length=2_000)]
     comparison: int = 0
@@ -52,20 +52,22 @@ class Answer(BaseModel):
             "refused": the data of the clients don't fit together.
         task: settings of the task or of the counting run; in state "wait", the description to compare the data with.
         why: the reason of a refusal, or what was left out.
+        rules: in state "settled", the names of the `ReleaseRules` that the run keeps.
     """
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="ignore", frozen=True)  # the JSON also has a `Stamp`
 
     state: Literal["wait", "count", "settled", "refused"]
     task: dict[str, Any] = Field(default_factory=dict)
     why: str = ""
+    rules: tuple[str, ...] = ()
 
 
 Reply = Callable[[int, Question], Answer]
 """A function that returns the server's answer, given a client's number and its question."""
 
 
-def handler(identity: ServerIdentity, reply: Reply) -> Any:
+def handler(identity: ServerIdentity, reply: Reply, log: Callable[[str], None]) -> Any:
     """Return the gRPC handler that answers questions; only clients of the federation are served."""
 
     async def answer(data: bytes, context: Any) -> bytes:
@@ -74,12 +76,20 @@ def handler(identity: ServerIdentity, reply: Reply) -> Any:
         try:
             if len(data) > _BYTES:
                 raise RunError("the question is too long")
-            number, _ = identity.authenticate_client(pem)
-            return reply(number, Question.model_validate_json(data)).model_dump_json().encode()
+            number, name = identity.authenticate_client(pem)
+            client = Stamp.model_validate_json(data)
+            problem = find_protocol_problem(client.protocol, client.quorate)
+            if problem is None:
+                return stamp(reply(number, Question.model_validate_json(data)))
         except ValidationError:
-            return Answer(state="refused", why="the question is invalid").model_dump_json().encode()
+            return stamp(Answer(state="refused", why="the question is invalid"))
         except QuorateError as error:
-            return Answer(state="refused", why=error.problem).model_dump_json().encode()
+            return stamp(Answer(state="refused", why=error.problem))
+        log(Problem(f"client {number} `{name}` was rejected: {problem}"))
+        refusal = Answer(state="refused", why=problem)
+        if not client.quorate:  # a client that sends no stamp can't read one
+            return refusal.model_dump_json(exclude_defaults=True).encode()
+        return stamp(refusal)
 
     return grpc.unary_unary_rpc_method_handler(answer)
 
@@ -88,15 +98,16 @@ async def ask(identity: ClientIdentity, question: Question, settings: Federation
     """Send the server a question, and return its answer; None if it can't be reached now.
 
     Raises:
-        RunError: if it is not the server of this client's federation, or its answer is invalid.
+        RunError: if it is not the server of this client's federation, uses another protocol, or its answer is invalid.
     """
-    sent = question.model_dump_json(exclude_defaults=True).encode()
+    sent = stamp(question)
     for address in identity.addresses:
         try:
             data = await call_once(identity, address, settings, f"/{SERVICE}/{METHOD}", sent, _TIMEOUT)
+            require_same_protocol(data)
             return Answer.model_validate_json(data)
         except ValidationError as error:
-            raise RunError("the server's answer is invalid", "install the server's version of quorate") from error
+            raise RunError("the server's answer is invalid") from error
         except grpc.aio.AioRpcError as error:
             if is_certificate_mismatch(str(error.details())):
                 raise invalid_certificate_error(identity, str(error.details())[:300]) from error

@@ -112,7 +112,6 @@ async def _renew(identity: ClientIdentity, settings: FederationSettings) -> str:
             return "its answer is invalid"
         except QuorateError as error:
             return error.problem
-        except grpc.aio.AioRpcError as error:
-            if error.code() == grpc.StatusCode.UNIMPLEMENTED:
-                return "its version of quorate is older than 0.3"
+        except grpc.aio.AioRpcError:
+            continue
     return ""

@@ -13,23 +13,22 @@ from typing import Any
 
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
-from quorate.engines.grpc._table_reading import complete_facts
 from quorate.engines.grpc.admission import (
-    UNCHECKED_BASE,
     client_facts,
+    correct_rules,
     differing_code_files,
-    is_base_unchecked,
     recipe_problem,
-    version_problem,
 )
 from quorate.engines.grpc.data_comparison import request_comparison
 from quorate.engines.grpc.listener import Serve, listening
 from quorate.engines.grpc.protocol import (
-    ALIVE,
     FROM_CLIENTS,
     NO_REQUEST,
     Failed,
+    Heartbeat,
     Hello,
+    Note,
+    OtherProtocol,
     Piece,
     Ready,
     Refusal,
@@ -142,13 +141,20 @@ class Servicer:
     async def _receive_hello(self, number: int, name: str, stream: ClientStream) -> Hello | None:
         """Return a client's first message; reject the client and return None if it can't take part in this run."""
         try:
-            hello = await stream.expect(Hello, self._rules.settings.stall)
+            hello = await stream.expect_hello(self._rules.settings.stall)
+        except OtherProtocol as error:
+            self._refuse(number, name, stream, error.problem)
+            return None
         except MalformedMessage as error:
             if number < len(self._sessions.clients):
                 self._sessions.record_violation(self._sessions.clients[number], error.problem, close=False)
             raise
-        if not isinstance(hello, Hello):
+        if hello is None:
             self._refuse(number, name, stream, "it has not sent `hello`")
+            return None
+        correction = correct_rules(hello, self._rules.release)
+        if correction is not None:
+            stream.send(correction)
             return None
         problem = self._admission_problem(number, name, hello)
         if problem is not None:
@@ -182,9 +188,6 @@ class Servicer:
 
     def _admission_problem(self, number: int, name: str, hello: Hello) -> str | None:
         """Return why a client can't take part in this run; None if it can."""
-        problem = version_problem(hello)
-        if problem is not None:
-            return problem
         size = len(self._sessions.clients)
         if number >= size:
             return f"the recipe has {size} clients, numbers 0 to {size - 1}, but `{name}` has number {number}"
@@ -193,23 +196,17 @@ class Servicer:
             return f"`{name}` is excluded from this run: {session.excluded}"[:500]
         if session.violations >= self._rules.settings.max_protocol_violations:
             return f"`{name}` is excluded from this run after {session.violations} protocol violations"
-        completed = hello.model_copy(update={"facts": complete_facts(hello.facts)})
-        return recipe_problem(completed, self._rules.configuration, self._rules.fingerprints)
+        return recipe_problem(hello, self._rules.fingerprints)
 
     def _warn_about_code_differences(self, session: ClientSession, stream: ClientStream, hello: Hello) -> None:
-        """Warn if a client's base model is unchecked, or its task code differs from the server's.
-
-        This is only a warning, since it may be deliberate.
-        """
-        if is_base_unchecked(hello.facts, self._rules.fingerprints):
-            self._sessions.report_problem(session, "may have another base model", UNCHECKED_BASE)
+        """Warn if a client's task code differs from the server's. This is no error, since it may be deliberate."""
         for name in differing_code_files(hello, self._rules.fingerprints):
             self._sessions.report_problem(session, "trains with different code", f"its `{name}` is not the server's")
             why = (
                 f"`{name}` differs between this client and the server; use the same version, unless it differs on"
                 " purpose"
             )
-            stream.send(RequestState(id=NO_REQUEST, state="dropped", why=why[:500]))
+            stream.send(Note(text=why[:500]))
 
     def _resume(self, session: ClientSession, stream: ClientStream, ready: Ready) -> None:
         """Reconcile a reconnected client.
@@ -249,6 +246,8 @@ class Servicer:
             self._begin_reply(session, stream, header)
         elif isinstance(header, Piece):
             await _write_piece(session, header, content, session.last_seen)
+        elif isinstance(header, Heartbeat):
+            session.interval = header.interval
         elif isinstance(header, Failed):
             self._handle_failed(session, header)
         elif isinstance(header, peers.allowed_messages(session.number)):
@@ -262,11 +261,9 @@ class Servicer:
                 self._sessions.deliver_reply(session, stored_reply(session.registration, reply.header, path))
 
     def _handle_failed(self, session: ClientSession, header: Failed) -> None:
-        """Process a `Failed` message, whose id marks it as a heartbeat, the client's exit, or a request's error."""
+        """Process a `Failed` message, whose id marks it as the client's exit or a request's error."""
         request = session.request
-        if header.id == ALIVE:
-            session.interval = _parse_interval(header.why)
-        elif header.id == NO_REQUEST:
+        if header.id == NO_REQUEST:
             self._sessions.report_problem(session, "has ended", header.why)
             session.ended = True
             self._sessions.fail_request(session, f"it has ended: {header.why}")
@@ -331,14 +328,6 @@ async def _write_piece(session: ClientSession, header: Piece, content: memoryvie
         raise MalformedMessage("bytes of a reply that was not requested")
 
 
-def _parse_interval(text: str) -> float:
-    """Parse the heartbeat interval, in seconds, that a client has sent; raise `MalformedMessage` if it is invalid."""
-    try:
-        return float(text)
-    except ValueError as error:
-        raise MalformedMessage("a heartbeat interval that is not a number") from error
-
-
 @asynccontextmanager
 async def grpc_server(
     sessions: ClientSessions,
@@ -357,10 +346,12 @@ async def grpc_server(
     """
     serve = Servicer(sessions, identity, rules).serve
     answer = rules.answer
-    reply = rules._reply if answer is None else (lambda number, question: answer)
+    reply = None if answer is None else (lambda number, question: answer)
     async with (
         sessions.peers.publishing_blocklist(lambda: _excluded_certificates(sessions, identity)),
-        listening(serve, len(sessions.clients), identity, rules.settings, address, reply, streams) as port,
+        listening(
+            serve, len(sessions.clients), identity, rules.settings, address, reply, streams, log=rules.log
+        ) as port,
     ):
         yield port
 

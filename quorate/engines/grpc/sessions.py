@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
@@ -19,7 +20,7 @@ from quorate.engines.grpc.broadcast import Broadcast
 from quorate.engines.grpc.control_plane import ClientStatus
 from quorate.engines.grpc.peers.directory import PeerDirectory
 from quorate.engines.grpc.protocol import Refusal, RequestState
-from quorate.engines.grpc.questions import Answer, Reply
+from quorate.engines.grpc.questions import Answer
 from quorate.engines.grpc.server_storage import PartialReply, StoredReply
 from quorate.engines.grpc.stream import ClientStream
 from quorate.federated import ClientFailure, Request
@@ -120,25 +121,23 @@ class SessionRules:
 
     Args:
         run: the run's id.
-        configuration: hashes of the recipe's tables, by key; for clients of version 0.1.
+        release: the rules of earlier releases that the run keeps.
         limits: returns the largest tensors that a reply may contain, given the kind of request.
         settings: the recipe's [federation] settings.
         log: callback that receives each event as a line of text.
-        fingerprints: the server's fingerprints, keyed like the facts in `Hello`; compared instead for later clients.
+        fingerprints: the server's fingerprints, keyed like the facts in `Hello`.
         data: description of the server's test data, with which clients compare theirs; None disables the comparison.
         answer: the answer for clients that ask for the settled task settings; None if no client asks.
     """
 
     run: str
-    configuration: Mapping[str, str]
+    release: ReleaseRules
     limits: Callable[[str], Mapping[str, Message]]
     settings: FederationSettings
     log: Callable[[str], None]
     fingerprints: Mapping[str, float] = field(default_factory=dict)
     data: Description | None = None
     answer: Answer | None = None
-    _reply: Reply | None = None
-    """Takes the place of `answer` if that depends on the question."""
 
 
 async def sleep_and_measure_stall(seconds: float) -> float:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import grpc
 
 from quorate.engines.grpc.broadcast import Broadcast
-from quorate.engines.grpc.protocol import Chunk, Refusal
+from quorate.engines.grpc.protocol import Chunk, Hello, Refusal, read_hello
 from quorate.network.frames import MalformedMessage, MessageHeader, frame, unframe
 
 T = TypeVar("T")
@@ -123,12 +123,24 @@ class ClientStream:
 
     async def expect(self, kind: type[MessageHeader], seconds: float) -> MessageHeader | None:
         """Return the next message, which must be of type `kind`; None if the stream ends or the wait times out."""
+        data = await self._receive_within(seconds)
+        return None if data is None else unframe(data, (kind,))[0]
+
+    async def expect_hello(self, seconds: float) -> Hello | None:
+        """Return the client's first message, as `expect` does.
+
+        Raises:
+            OtherProtocol: if the client uses another protocol.
+        """
+        data = await self._receive_within(seconds)
+        return None if data is None else read_hello(data)
+
+    async def _receive_within(self, seconds: float) -> bytes | None:
         try:
             async with asyncio.timeout(seconds):
-                data = await self.receive()
+                return await self.receive()
         except TimeoutError:
             return None
-        return None if data is None else unframe(data, (kind,))[0]
 
     async def _await_unless_closed(self, awaitable: Awaitable[T]) -> T:
         """Await a read; raise `StreamClosed` if the server closes the stream first."""

@@ -87,9 +87,7 @@ async def receive_weights(
         except NotOffered as error:
             if expected is None:  # else the server has a queue, and is between two runs
                 raise RunError(
-                    "the recipe has `weights`, but the server sends none: its recipe has none, or its quorate is"
-                    " older than 0.6",
-                    f"join with the server's recipe; with an older server, copy its weights to `{own}`",
+                    "the recipe has `weights`, but the server's recipe has none", "join with the server's recipe"
                 ) from error
             path = None
         if path is not None:

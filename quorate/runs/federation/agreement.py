@@ -1,8 +1,4 @@
-"""Fingerprints of everything a federation's server and clients must agree on: shared settings and the task's code.
-
-Version 0.1 compares hashes of whole tables. These are still sent, for peers of that version. Later versions also send a
-numeric hash of each setting among the client's facts, where version 0.1 ignores it.
-"""
+"""Fingerprints of what a federation's server and clients must agree on: shared settings and the task's code."""
 
 from __future__ import annotations
 
@@ -20,7 +16,6 @@ from torch import Tensor
 
 from quorate.core._pinned_weights import find_tensor_file
 from quorate.core.errors import RecipeError
-from quorate.core.version import VERSION
 from quorate.engines.grpc.data_comparison import Compare
 from quorate.engines.grpc.protocol import (
     _UNTRAINED,
@@ -33,17 +28,14 @@ from quorate.engines.grpc.protocol import (
     FILE,
     FROZEN,
     LIMIT,
-    PROTECTED_BUFFERS,
     SETTING,
+    differing_keys,
 )
-from quorate.federated._running_statistics import list_changed_messages
-from quorate.federated.client import Client
 from quorate.federated.round_settings import least_samples
-from quorate.privacy.fixed_point import MultiplePrecision
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
-from quorate.tasks.data._test_share import TEST_SHARE, fill_test_share
+from quorate.tasks.data._test_share import fill_test_share
 from quorate.tasks.data.description import Description, describe, differences
 from quorate.tasks.data_gate import list_pretrained_models
 from quorate.tasks.models.digests import digest_tensor
@@ -61,16 +53,17 @@ WAITING = frozenset({"deadline", "gathering", "patience"})
 """The server's timeout keys of [program], which may differ when a run is resumed."""
 NOT_COMPARED: tuple[dict[str, float], Compare] = {}, lambda others: ()
 """The return value of `make_data_comparison` for data that are not compared."""
-_MOST = 60  # fingerprints; a client reports at most 64 facts
-_ROOM = 56  # fingerprints and limits
+_MOST = 56  # fingerprints and limits; a client reports at most 64 facts
 
 
-def configuration_hashes(recipe: Recipe) -> dict[str, str]:
-    """Return a hash of each part of a recipe that server and clients must agree on, by key, as version 0.1 does."""
-    parts: dict[str, Any] = {"seed": recipe.seed, "workers": recipe.workers}
-    parts |= _tables_to_compare(recipe)
-    parts["quorate"] = VERSION.split(".")[0]
-    return {key: _sha256(value) for key, value in parts.items()}
+def list_differences(stored: Recipe, given: Recipe) -> list[str]:
+    """Return the names of the tables and settings in which a recipe differs from that of a stored run."""
+
+    def hash_parts(recipe: Recipe) -> dict[str, str]:
+        parts = {"seed": recipe.seed, "workers": recipe.workers, **_tables_to_compare(recipe)}
+        return {key: _sha256(value) for key, value in parts.items()}
+
+    return differing_keys(hash_parts(stored), hash_parts(given))
 
 
 def fingerprints(recipe: Recipe) -> dict[str, float]:
@@ -86,10 +79,7 @@ def fingerprints(recipe: Recipe) -> dict[str, float]:
         tables[name] = settings.model_dump(mode="json", exclude_defaults=True, exclude={"ledger", "patience", "mode"})
     if recipe.self_check.plain:
         tables["self_check"] = {"plain": sorted(recipe.self_check.plain)}
-    whole = {"seed": recipe.seed, "workers": recipe.workers, "quorate": VERSION.split(".")[0]}
-    if recipe.task_properties._pads_by_batch and recipe.plan(recipe.workers).exact and not recipe.rules.before_0_6:
-        # Padding changes the last bits, so an audit would blame an honest client of the other version.
-        whole["padding of texts (changed in version 0.6)"] = 1
+    whole = {"seed": recipe.seed, "workers": recipe.workers}
     files = {f"{FILE}{name}": _numeric_hash(text) for name, text in _read_task_code(recipe.folder)[: _MOST // 4]}
     single = whole | {
         f"{name}.{key}": each
@@ -103,7 +93,7 @@ def fingerprints(recipe: Recipe) -> dict[str, float]:
 def fingerprints_and_limits(recipe: Recipe) -> dict[str, float]:
     """Return the `fingerprints` and, if there is room, the settings that a client may choose more strictly."""
     found, limits = fingerprints(recipe), {f"{LIMIT}{name}": value for name, value in _limits(recipe).items()}
-    return found | limits if len(found) + len(limits) <= _ROOM else found
+    return found | limits if len(found) + len(limits) <= _MOST else found
 
 
 def _limits(recipe: Recipe) -> dict[str, float]:
@@ -123,37 +113,14 @@ def _tables_to_compare(recipe: Recipe) -> dict[str, Any]:
     """Return the recipe's tables without the entries that may differ between server and clients."""
     tables = {key: table for key, table in recipe.tables.items() if key not in _IGNORED}
     task = {key: value for key, value in tables["task"].items() if key not in _OWN}
-    if recipe.task_properties.reads_images:
-        # Version 0.3 lacks this setting, and must be refused only where it would prepare images in another way.
-        is_old = task.pop("preprocessing", None) == "0.3" or (
-            recipe.base_model is not None and recipe.base_model.is_old
-        )
-        if not is_old and list_pretrained_models(task, recipe.folder):
-            task["preprocessing"] = "auto"
-    if recipe.task_properties.reads_table:
-        # Earlier versions limit the inputs of a linear model, and must be refused only for that.
-        is_old = task.pop("preprocessing", None) == "0.3" or recipe.rules.old_reading or recipe.rules.old_splits
-        if not is_old and task.get("model") == "linear":
-            task["preprocessing"] = "auto"
-        is_replaced_in_0_4 = not is_old and _is_test_share_replaced_in_0_4(recipe)
-        if is_replaced_in_0_4 and not recipe.rules.before_0_5:
-            task["test_beside_held_out"] = True
+    is_old_base = recipe.base_model is not None and recipe.base_model.is_old
+    if recipe.task_properties.reads_images and is_old_base and list_pretrained_models(task, recipe.folder):
+        task["preprocessing"] = "0.3"  # as the stored run loads its images, whatever its recipe says
+    # Beside `held_out`, it matters whether a recipe states the default of `test`.
+    if recipe.task_properties.reads_table and (recipe.rules.before_0_5 or not tables["program"].get("held_out")):
         task = fill_test_share(task)
-        classes = task["features"][-1].get("categories", ()) if task.get("features") else ()
-        if "unchecked" in map(str.lower, classes):  # earlier versions guess that this class is the event
-            task.setdefault("event", "checked")
-    if recipe._fits_regression and tables["program"].get("robust") is None:
-        # Versions before 0.8 lack this setting, and must be refused only if it is set.
-        tables["program"] = {key: value for key, value in tables["program"].items() if key != "robust"}
     study = recipe.study.model_dump(mode="json", exclude_defaults=True)
     return tables | {"task": task} | ({"study": study} if study else {})
-
-
-def _is_test_share_replaced_in_0_4(recipe: Recipe) -> bool:
-    """Return whether version 0.4 would hold out `held_out` of the rows, although the recipe states another `test`."""
-    task = recipe.tables["task"]
-    held_out = recipe.tables["program"].get("held_out", 0.0)
-    return task.get("test") == TEST_SHARE and not task.get("test_file") and held_out not in (0.0, TEST_SHARE)
 
 
 def require_common_scale(task: Task, recipe: Recipe) -> None:
@@ -234,16 +201,6 @@ def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict
     if own is None:
         return NOT_COMPARED
     return {COMPARES: 1.0}, partial(differences, own, tells_counts=not recipe.privacy._hides_data)
-
-
-def buffer_protection_facts(clients: Client) -> dict[str, float]:
-    """Return the handshake facts on how running statistics are protected and sent; {} if all versions agree on that."""
-    # As settings, these are also compared by servers of earlier versions.
-    changed = list_changed_messages(clients.training, clients.algorithm, clients.uplink, clients.downlink)
-    facts = {f"{SETTING}{name} (changed in version 0.5)": 1.0 for name in changed}
-    if clients.protected is not None and clients.protected.has_buffers:
-        facts[PROTECTED_BUFFERS] = float(MultiplePrecision.words)
-    return facts
 
 
 def _read_task_code(folder: Path) -> list[tuple[str, str]]:

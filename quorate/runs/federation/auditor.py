@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import tomllib
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -19,17 +19,16 @@ from quorate.core.log import Problem
 from quorate.core.prng import Rand
 from quorate.engines.grpc.auditor_client import AuditorClient, AuditorRuntime
 from quorate.engines.grpc.auditor_protocol import AuditorHello
-from quorate.engines.grpc.protocol import PROTOCOL, Hello, trim_facts
+from quorate.engines.grpc.protocol import RULES, format_rules, make_hello
 from quorate.federated import Reply, Request
 from quorate.federated.auditing.upload_auditor import UploadAuditor
 from quorate.federated.client import make_client
 from quorate.network.identity.credentials import ClientIdentity
+from quorate.runs.federation._run_rules import follow_run_rules
 from quorate.runs.federation._server_weights import receive_weights
 from quorate.runs.federation.agreement import (
     _identify_untrained_weights,
     base_model_fingerprints,
-    buffer_protection_facts,
-    configuration_hashes,
     fingerprints,
 )
 from quorate.runs.federation.auditor_keys import address_openings, has_auditors, list_auditors, load_auditor_key
@@ -123,6 +122,19 @@ async def run_auditor(
     key = load_auditor_key(home)
     _require_listed_auditor(recipe, identity.name, key, home, clients)
     recipe = await receive_weights(recipe, identity, home, give_up, log)
+    audit = partial(_audit, identity, key, clients, give_up, log)
+    await follow_run_rules(audit, recipe, identity, clients[0].data, give_up, log)
+
+
+async def _audit(
+    identity: ClientIdentity,
+    key: Unsealer,
+    clients: Sequence[AuditedClient],
+    give_up: float | None,
+    log: Log,
+    recipe: Recipe,
+) -> None:
+    """Load the clients' data, and audit their uploads until the run is finished."""
 
     @lru_cache(maxsize=1)
     def load_with(settled: str) -> AuditorRuntime:
@@ -191,10 +203,10 @@ def _load_runtime(recipe: Recipe, key: Unsealer, clients: Sequence[AuditedClient
         log(f"{subject}: confirmed" if forgery is None else Problem(f"{subject}: not confirmed: {forgery}"))
         return forgery is None
 
-    facts = fingerprints(recipe) | buffer_protection_facts(function) | base_model_fingerprints(training.base_model)
+    facts = fingerprints(recipe) | base_model_fingerprints(training.base_model)
     facts |= _identify_untrained_weights(training)
     return AuditorRuntime(
-        Hello(protocol=PROTOCOL, configuration=configuration_hashes(recipe), facts=trim_facts(facts)),
+        make_hello(facts, {RULES: format_rules(recipe.rules)}),
         AuditorHello(
             tolerance=recipe.program.keywords.get("tolerance", 0.0),
             identities={client.number: client.key for client in clients},

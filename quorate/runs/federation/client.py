@@ -15,35 +15,31 @@ from torch import Tensor
 
 from quorate.core import locks
 from quorate.core.devices import check_options, resolve_device
-from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
+from quorate.core.errors import Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.engines.grpc.client import FederationClient
 from quorate.engines.grpc.client_runtime import ClientRuntime
-from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.protocol import ReplyHeader
 from quorate.federated import InMemoryReply, Request
 from quorate.federated._scoring import is_score
 from quorate.federated.client import ClientTask, make_client
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.round_settings import least_samples
-from quorate.federated.statistics import STATISTICS, is_query
-from quorate.federated.statistics._versions import COUNTS_ROWS, WITH_VIEWS
+from quorate.federated.statistics import COUNTS_ROWS, is_query
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.privacy.secure_aggregation import VERDICTS
 from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import move_training, require_mps_support, require_repeatable, require_tolerance
-from quorate.runs.federation._run_rules import ask_for_other_rules, describe_reading
+from quorate.runs.federation._run_rules import follow_run_rules
 from quorate.runs.federation._server_weights import identify_evaluated_weights, receive_weights
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     _identify_untrained_weights,
     base_model_fingerprints,
-    buffer_protection_facts,
     column_fingerprints,
-    configuration_hashes,
     fingerprints_and_limits,
     make_data_comparison,
     require_common_scale,
@@ -229,14 +225,7 @@ async def run_client(
             threads=threads,
         )
 
-    try:
-        return await take_part(recipe)
-    except (DataError, ClientRejected) as error:
-        rules = await ask_for_other_rules(recipe, identity, data, error, give_up)
-        if rules is None:
-            raise
-    log("the run follows the rules of another version; this client loads its data again by these")
-    return await take_part(replace(recipe, run_rules=rules))
+    return await follow_run_rules(take_part, recipe, identity, data, give_up, log)
 
 
 def check_client(recipe: Recipe, training: Training, part: int, log: Log) -> None:
@@ -334,28 +323,24 @@ async def run_with_task(
         log(f"left out: {each}")
     samples = clients.samples(identity.number, shard)
     known, compare = make_data_comparison(training.task, shard, recipe) if compares else NOT_COMPARED
-    known = (
-        known
-        | buffer_protection_facts(clients)
-        | base_model_fingerprints(training.base_model)
-        | _identify_untrained_weights(training)
-        | {STATISTICS: WITH_VIEWS}
-    )
     problem = _too_few_samples_error(samples, recipe) or _non_finite_sample_error(training, shard)
     facts = {
         "samples": float(samples),
         **fingerprints_and_limits(recipe),
         **column_fingerprints(training.task),
         **known,
-        **describe_reading(recipe),
+        **base_model_fingerprints(training.base_model),
+        **_identify_untrained_weights(training),
         **identify_evaluated_weights(recipe),
     }
     if gate._counts_rows and clients.schema is not None:
         facts[COUNTS_ROWS] = 1.0
     if not clients.trains:  # minus the complete rows, it would count the few that have missing values
         del facts["samples"]
-    limits, hashes = request_limits(clients), configuration_hashes(recipe)
-    runtime = ClientRuntime(handle, limits, hashes, facts, problem, enter, accepted, compare, sends, gate.release_error)
+    limits = request_limits(clients)
+    runtime = ClientRuntime(
+        handle, limits, recipe.rules, facts, problem, enter, accepted, compare, sends, gate.release_error
+    )
     if secrets is not None:
         facts[IDENTITY] = identity_fact(secrets.signer.public)
         log(f"this client's public key is {secrets.signer.public.hex()}; `members` in [privacy] may list it")

@@ -10,7 +10,6 @@ import asyncio
 import itertools
 import math
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
@@ -23,18 +22,18 @@ import grpc
 import numpy as np
 from safetensors.numpy import load_file
 
-from quorate.core._release_rules import RULES_OF_0_4, ReleaseRules
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.data_comparison import comparison_reply, report_differences
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.protocol import Compared
-from quorate.engines.grpc.questions import Answer, Question, Reply, ask
+from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
-from quorate.runs.federation._run_rules import ask_for_other_rules, format_rules, infer_rules, parse_rules, read_columns
+from quorate.runs.federation._run_rules import ask_for_other_rules, read_columns
 from quorate.runs.federation._settled_features import require_requested_columns
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.private_counts import count_noise_std, count_privacy_charges, describe_shared_columns
@@ -59,7 +58,6 @@ _OF_REGRESSION = ("regression", "formula", "predictors", "categories", "time", "
 """Further ones if that run is a regression, and is only scored."""
 _PAUSE = 0.3  # seconds between two questions
 _SILENT = 5.0  # seconds without an answer, after which a client says so
-_UNANSWERED = 3  # questions after which a client is one of a version that compares nothing
 _REFUSING = 2.0  # seconds for which clients learn why they don't fit together
 _UNREADABLE = "can't read its table, or lacks a column that the recipe names"
 _WAITING = ("cohort", "quorum", "deadline", "gathering", "patience")
@@ -97,10 +95,6 @@ def make_counting_recipe(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -
     task = {"name": _NOISY_COUNTS, "deviation": noise} if noise else {"name": _COUNTS}
     program = {key: each for key, each in recipe.tables["program"].items() if key in _WAITING and each is not None}
     counted = fill_test_share(recipe.tables["task"])
-    if recipe.rules.old_reading:  # the rules say it, and sites of 0.3, which lack the setting, compare the whole table
-        counted.pop("preprocessing", None)
-    if counted.get("preprocessing") == "0.5":  # it changes no count, and sites of 0.5 lack this value
-        del counted["preprocessing"]
     whole: dict[str, Any] = {
         "seed": recipe.seed,
         "workers": recipe.workers,
@@ -150,26 +144,7 @@ def make_settled_answer(recipe: Recipe) -> Answer | None:
     task = agreed_task_settings(recipe)
     if not task and recipe.rules == ReleaseRules():
         return None
-    return Answer(state="settled", task=task, why=format_rules(recipe.rules))
-
-
-def _make_reply(recipe: Recipe, answer: Answer | None, identity: ServerIdentity, log: Log) -> Reply | None:
-    """Return the function that gives clients the answer during a run, and refuses those that could not read it."""
-    if answer is None:
-        return None
-
-    def reply(number: int, question: Question) -> Answer:
-        if recipe.task_properties.reads_table and "features" in answer.task:
-            from quorate.tasks.tabular._derived_agreement import LATE_OLD_SITE, lacks_derived
-
-            if lacks_derived(question.own, recipe.tables["task"]):
-                log(
-                    Problem(f"client `{identity.registry.clients[number].name}` ({number}) is refused: {LATE_OLD_SITE}")
-                )
-                return Answer(state="refused", why=LATE_OLD_SITE)
-        return answer
-
-    return reply
+    return Answer(state="settled", task=task, rules=tuple(recipe.rules.list_names()))
 
 
 async def agree_as_server(
@@ -193,7 +168,7 @@ async def agree_as_server(
     from quorate.tasks.columns.deviations import LEAST_SITES
     from quorate.tasks.columns.omissions import require_named_columns
     from quorate.tasks.columns.shared import RECOUNTS, find_hidden_scales, refine_bins, sharpen
-    from quorate.tasks.tabular._derived_agreement import OLD_SITES, settle_derived, wants_derived
+    from quorate.tasks.tabular._derived_agreement import settle_derived, wants_derived
 
     wanted, sites = _count_sites(recipe), _Sites(recipe, identity, log)
     count_noise_std(recipe, 0)  # or say now that sites can't agree
@@ -263,11 +238,8 @@ async def agree_as_server(
             await sites.refuse(problem)
         raise problem
     task = recipe.tables["task"]
-    if wants_derived(task) and not recipe.rules.before_0_6:
-        if sites.offer_derived:
-            found = settle_derived(found, task, columns, counts, is_noisy=noise(columns) > 0, is_coarse=sites.is_coarse)
-        else:
-            omissions.append(OLD_SITES)
+    if wants_derived(task):
+        found = settle_derived(found, task, columns, counts, is_noisy=noise(columns) > 0, is_coarse=sites.is_coarse)
     for name in hidden_scales:
         log(
             Problem(
@@ -341,7 +313,6 @@ class _Sites:
         self._recipe, self._identity, self._log = recipe, identity, log
         self._columns: dict[int, list[SharedColumn]] = {}
         self._compared = dict[int, Compared | None]()
-        self._asked = Counter[int]()
         self.differences = list[str]()
         self._answer, self._changed, self.comparison = Answer(state="wait"), asyncio.Event(), 0
 
@@ -352,17 +323,16 @@ class _Sites:
 
         return has_coarse_counts(self._columns.values())
 
-    @property
-    def offer_derived(self) -> bool:
-        """Whether all sites can compute the derived inputs of numbers and dates."""
-        from quorate.tasks.tabular._derived_agreement import all_offer_derived
-
-        return all_offer_derived(self._columns.values())
-
     def listening(self, address: str) -> AbstractAsyncContextManager[int]:
         """Return a context in which the server answers the clients' questions; it yields the port."""
         return listening(
-            _refuse_training_stream, self._recipe.workers, self._identity, self._recipe.federation, address, self._reply
+            _refuse_training_stream,
+            self._recipe.workers,
+            self._identity,
+            self._recipe.federation,
+            address,
+            self._reply,
+            log=self._log,
         )
 
     def _reply(self, number: int, question: Question) -> Answer:
@@ -377,15 +347,11 @@ class _Sites:
             name = self._identity.registry.clients[number].name
             self._log(Problem(f"client `{name}` ({number}) {_UNREADABLE}; it can join again with corrected data"))
             return Answer(state="wait")
-        self._asked[number] += 1
         # A client may return with corrected data before the others have compared. The counts still have its old data.
         earlier = self._compared.get(number)
         has_left = earlier is not None and earlier.ends
-        if self._answer.task and not has_left:
-            if question.comparison == self.comparison:
-                self._compared[number] = question.compared
-            elif self._asked[number] > _UNANSWERED:
-                self._compared.setdefault(number, None)
+        if self._answer.task and not has_left and question.comparison == self.comparison:
+            self._compared[number] = question.compared
         self._changed.set()
         return self._answer
 
@@ -438,7 +404,6 @@ class _Sites:
 
         self.comparison += 1
         self._compared.clear()
-        self._asked.clear()
         self.differences.clear()
         task = {
             "comparison": self.comparison,
@@ -483,7 +448,6 @@ async def agree_as_client(
     """
     from quorate.tasks.columns.deviations import deviations, list_suspect_columns
     from quorate.tasks.columns.omissions import _name_section, list_merged_categories
-    from quorate.tasks.tabular._derived_agreement import offer_derived, wants_derived
 
     def charge() -> None:
         """Charge this client's privacy ledger for one release of counts."""
@@ -491,7 +455,7 @@ async def agree_as_client(
         charge_before(recipe, home / LEDGER, number, cost := count_privacy_charges(recipe, number, 1))
         gate.note_noise(cost)
 
-    async def count(recipe: Recipe, answer: Answer) -> None:
+    async def count(answer: Answer) -> None:
         """Take part in the short run that counts rows."""
         short = make_counting_recipe(recipe, answer.task["columns"])
         await run(identity, short, home / "columns", data=data, give_up=give_up, log=_discard_log, saves_model=False)
@@ -500,8 +464,8 @@ async def agree_as_client(
         columns, target = read_columns(recipe, data)
         charge()
         shared = gate.release_columns(columns, target, partial(describe_shared_columns, recipe, columns, target))
-    except DataError as error:
-        rules = await ask_for_other_rules(recipe, identity, data, error, give_up)
+    except DataError:
+        rules = await ask_for_other_rules(recipe, identity, data, give_up)
         if rules is not None:
             recipe = replace(recipe, run_rules=rules)
             return await agree_as_client(run, recipe, identity, home, data, log, give_up, gate)
@@ -509,8 +473,6 @@ async def agree_as_client(
             with suppress(QuorateError):
                 await ask(identity, Question(own=(), compared=Compared(why=_UNREADABLE, ends=True)), recipe.federation)
         raise
-    if wants_derived(recipe.tables["task"]):
-        shared = offer_derived(shared)
     own = tuple(each.model_dump(mode="json", exclude_defaults=True) for each in shared)
     question, site = Question(own=own), recipe.tables["task"].get("site", "site.toml")
     last, counted, left_out, log_once = time.monotonic(), None, "", [log]
@@ -539,7 +501,7 @@ async def agree_as_client(
             if others := sorted(answer.task.keys() - allowed):  # such as other files, or code
                 raise Forbidden(f"the server has changed `{others[0][:40]}` of [task] after the recipe was checked")
             require_requested_columns(recipe.tables["task"], target, answer.task["features"])
-            rules = parse_rules(answer) or infer_rules(recipe, data, columns, _read_features(columns, answer), log)
+            rules = ReleaseRules.from_names(answer.rules)
             reads_otherwise = rules != recipe.rules
             recipe = replace(recipe, run_rules=rules)
             if reads_otherwise:
@@ -568,15 +530,8 @@ async def agree_as_client(
             left_out = answer.why
             counted = answer
             charge()
-            try:
-                await count(recipe, answer)
-            except ClientRejected:  # the others have gone on meanwhile, or a server of 0.4 expects `preprocessing`
-                if recipe.rules.old_reading:
-                    charge()  # counts may have left before the rejection
-                    with suppress(ClientRejected):
-                        await count(replace(recipe, run_rules=RULES_OF_0_4), answer)
-                        recipe = replace(recipe, run_rules=RULES_OF_0_4)
-                        columns, _ = read_columns(recipe, data)
+            with suppress(ClientRejected):  # the others have gone on meanwhile
+                await count(answer)
             last = time.monotonic()
         else:
             await asyncio.sleep(_PAUSE)

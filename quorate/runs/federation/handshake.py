@@ -14,7 +14,6 @@ from quorate.federated.client import Client
 from quorate.federated.pooled_measures import SUMS
 from quorate.federated.statistics import is_study_request
 from quorate.privacy.secure_aggregation import KINDS
-from quorate.runs.federation.agreement import configuration_hashes as configuration_hashes
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.partitions.iid import iid
 from quorate.training.training import Training

@@ -19,7 +19,6 @@ from quorate.core.memory import release_freed_memory
 from quorate.engines.grpc.auditor_protocol import METHOD as AUDIT
 from quorate.engines.grpc.auditor_sessions import AuditorSessions
 from quorate.engines.grpc.control_plane import ControlHandlers
-from quorate.engines.grpc.protocol import differing_keys
 from quorate.engines.grpc.questions import Answer
 from quorate.engines.grpc.server import FederationServer, Stopped, inform_absent_clients
 from quorate.engines.grpc.server_storage import ServerStore
@@ -36,7 +35,6 @@ from quorate.runs import run_folder
 from quorate.runs._finishing import FINISHING
 from quorate.runs._model.continuing import inherit_settings
 from quorate.runs._preparation import RemoteServer, prepare_party
-from quorate.runs.federation._run_rules import describe_reading
 from quorate.runs.federation._server_weights import (
     identify_evaluated_weights,
     offer_weights,
@@ -47,18 +45,16 @@ from quorate.runs.federation.agreement import (
     WAITING,
     _expect_untrained_weights,
     base_model_fingerprints,
-    buffer_protection_facts,
     column_fingerprints,
-    configuration_hashes,
     describe_test_data,
     fingerprints_and_limits,
+    list_differences,
     require_common_scale,
 )
 from quorate.runs.federation.auditor_keys import has_auditors, list_auditors
 from quorate.runs.federation.checks.description import describe_weak_settings
 from quorate.runs.federation.checks.stopping_measure import require_client_measure
 from quorate.runs.federation.common_task import (
-    _make_reply,
     agree_as_server,
     agreed_task_settings,
     is_settled,
@@ -280,9 +276,7 @@ async def notify_absent_clients(
     started_again: bool = False,
 ) -> None:
     """Tell clients that missed the end of a run that it has finished; see `inform_absent_clients`."""
-    rules = SessionRules(
-        "", configuration_hashes(recipe), lambda kind: {}, recipe.federation, log, fingerprints_and_limits(recipe)
-    )
+    rules = SessionRules("", recipe.rules, lambda kind: {}, recipe.federation, log, fingerprints_and_limits(recipe))
     store, measures = where / "federation", metrics_for_clients(run_folder.recorded_result(where))
     await inform_absent_clients(
         store,
@@ -317,11 +311,7 @@ def require_same_recipe(where: Path, recipe: Recipe) -> None:
     facts = run_folder.read(where)
     if facts["engine"] != ENGINE:
         raise RunError(f"`{where}` holds a run of another kind (`{facts['engine']}`)", "name another folder with --out")
-    stored, given = (
-        configuration_hashes(_without_timeouts(run_folder.read_run_recipe(where))),
-        configuration_hashes(_without_timeouts(recipe)),
-    )
-    differ = differing_keys(stored, given)
+    differ = list_differences(_without_timeouts(run_folder.read_run_recipe(where)), _without_timeouts(recipe))
     if differ:
         raise RunError(
             f"`{where}` holds a run of another recipe; it differs in {', '.join(differ)}",
@@ -375,8 +365,6 @@ async def _serve(
             agreed = (
                 fingerprints_and_limits(recipe)
                 | column_fingerprints(run.training.task)
-                | buffer_protection_facts(clients)
-                | describe_reading(recipe)
                 | identify_evaluated_weights(recipe)
             )
             agreed |= base_model_fingerprints(clients.training.base_model, of_server=True) | describe_library(recipe)
@@ -384,13 +372,13 @@ async def _serve(
             data = describe_test_data(run.training.task, recipe)
             rules = SessionRules(
                 store.run,
-                configuration_hashes(recipe),
+                recipe.rules,
                 reply_limits(clients),
                 recipe.federation,
                 run.log,
                 agreed,
                 data,
-                _reply=_make_reply(recipe, answer, identity, run.log),
+                answer,
             )
             server = FederationServer(
                 store,

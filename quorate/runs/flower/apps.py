@@ -23,6 +23,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.engines.flower.client import FlowerClient
+from quorate.engines.flower.messages import read_rules
 from quorate.engines.flower.nodes import NodeLimits
 from quorate.engines.flower.server import FlowerServer
 from quorate.engines.grpc.client_runtime import ClientRuntime, _wrap_exception
@@ -36,11 +37,12 @@ from quorate.federated.validation.remote_evaluation import compare
 from quorate.runs import run_folder
 from quorate.runs._finishing import FINISHING
 from quorate.runs._preparation import RemoteClient, RemoteServer, prepare_party
-from quorate.runs.federation._run_rules import describe_expected_reading, describe_reading
 from quorate.runs.federation.agreement import (
     _expect_untrained_weights,
     _identify_untrained_weights,
     base_model_fingerprints,
+    fingerprints,
+    list_differences,
     require_common_scale,
 )
 from quorate.runs.federation.client import load_client_secrets
@@ -49,7 +51,6 @@ from quorate.runs.federation.encryption_handshake import add_library
 from quorate.runs.federation.encryption_library import describe_fallback, require_library
 from quorate.runs.federation.exit_gate import OPEN_GATE, _choose_gate
 from quorate.runs.federation.handshake import (
-    configuration_hashes,
     load_federated_training,
     log_to_stderr,
     reply_limits,
@@ -120,6 +121,7 @@ def _reply(recipe: Recipe, answer: Callable[[FlowerClient, Any], Any], message: 
     """Load a node's client, and return its reply. Flower sends the text of any exception to the server."""
     gate = _choose_gate(recipe)
     try:
+        recipe = replace(recipe, run_rules=read_rules(message.content))
         return Message(answer(build_flower_client(recipe, context.node_config), message.content), reply_to=message)
     except (Exception, SystemExit) as error:
         if gate is OPEN_GATE:
@@ -185,10 +187,10 @@ def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient
             return replace(clients, uplink=charged)(ClientTask(number, memory, request, shard))
 
     facts = {"samples": float(clients.samples(number, shard)), **base_model_fingerprints(training.base_model)}
-    facts |= describe_reading(recipe) | _identify_untrained_weights(training)
+    facts |= fingerprints(recipe) | _identify_untrained_weights(training)
     gate = _choose_gate(recipe)
     explain = _explain_with_hint if gate is OPEN_GATE else gate.release_error
-    runtime = ClientRuntime(handle, request_limits(clients), configuration_hashes(recipe), facts, explain=explain)
+    runtime = ClientRuntime(handle, request_limits(clients), recipe.rules, facts, explain=explain)
     runtime = add_library(runtime, recipe, clients, log_to_stderr)
     return FlowerClient(number, runtime if secrets is None else replace(runtime, enter=secrets.use_run_vault), home)
 
@@ -247,8 +249,7 @@ def serve(
 def _require_same_recipe(where: Path, recipe: Recipe) -> None:
     """Raise `RunError` unless the folder holds a Flower run of the same recipe."""
     engine = run_folder.read(where)["engine"]
-    stored, given = configuration_hashes(run_folder.read_run_recipe(where)), configuration_hashes(recipe)
-    differ = [key for key in sorted({*stored, *given}) if stored.get(key) != given.get(key)]
+    differ = list_differences(run_folder.read_run_recipe(where), recipe)
     if engine != ENGINE or differ:
         what = f"of another recipe; it differs in {', '.join(differ)}" if differ else f"of another kind (`{engine}`)"
         raise RunError(f"`{where}` holds a run {what}", "name another folder by `out`")
@@ -265,11 +266,11 @@ def _serve(run: OpenRun, grid: Any, poll: float) -> dict[str, Any]:
         with open_round_records(run, exchange, trace, resumed, settings=settings) as rounds:
             clients, records = rounds.clients, rounds.records
             expected = base_model_fingerprints(clients.training.base_model, of_server=True)
-            expected |= describe_expected_reading(recipe) | _expect_untrained_weights(clients.training)
+            expected |= fingerprints(recipe) | _expect_untrained_weights(clients.training)
             server = FlowerServer(
                 grid,
                 store,
-                NodeLimits(configuration_hashes(recipe), reply_limits(clients), recipe.federation, expected),
+                NodeLimits(recipe.rules, reply_limits(clients), recipe.federation, expected),
                 size,
                 recorder=records.recorder,
                 trace=trace,

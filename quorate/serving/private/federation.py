@@ -18,12 +18,14 @@ from secrets import token_hex
 import torch
 from torch import Tensor
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RunError
 from quorate.core.files import quote_path
 from quorate.core.settings import FederationSettings, RecordSettings
 from quorate.engines import NullRecorder
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.listener import listening
+from quorate.engines.grpc.protocol import SETTING
 from quorate.engines.grpc.relay.client import Participation, RelayClient
 from quorate.engines.grpc.relay.members import Ranks
 from quorate.engines.grpc.relay.node import RelayNode
@@ -49,11 +51,8 @@ ROLES = ("the client with the inputs", "the first server", "the second server", 
 """The role of each client in the three-party protocol, by client number."""
 _TWO, _THREE = PredictionProtocol.TWO_PARTY, PredictionProtocol.THREE_PARTY
 _NOTHING = sha256().hexdigest()  # in place of a trained model's hash
-_PURPOSES = {
-    _THREE: {"private_prediction": sha256(b"1").hexdigest()},
-    _TWO: {"private_prediction": sha256(b"two-party 2").hexdigest()},
-}
-"""The configuration hash that participants must agree on for each protocol, in place of a recipe's hashes."""
+_PURPOSES = {each: {f"{SETTING}private_prediction": float(each.ranks)} for each in (_TWO, _THREE)}
+"""The fact that participants must agree on for each protocol, in place of a recipe's fingerprints."""
 _EXIT_SECONDS = 5.0  # for the thread of a failed prediction to end
 _AGAIN = "start the relay and all participants again"
 
@@ -101,7 +100,7 @@ async def relay_once(
             + (f", or --protocol {_TWO}" if known >= _TWO.ranks else ""),
         )
     settings = settings or FederationSettings()
-    rules = SessionRules(token_hex(16), _PURPOSES[protocol], lambda kind: {}, settings, log)
+    rules = SessionRules(token_hex(16), ReleaseRules(), lambda kind: {}, settings, log, _PURPOSES[protocol])
     server = RelayServer(
         Ranks(ranks, False, frozenset()), identity, rules, RecordSettings(), NoRecorder(), Trace(ranks), again=_AGAIN
     )
@@ -184,7 +183,9 @@ async def participate(
         """Raise `RunError` to say that the prediction has ended without this process."""
         raise RunError("the prediction has ended without this process", _AGAIN)
 
-    client = RelayClient(identity, _PURPOSES[protocol], {}, run_rank, settings, log, _AGAIN, raise_missed_run)
+    client = RelayClient(
+        identity, ReleaseRules(), _PURPOSES[protocol], run_rank, settings, log, _AGAIN, raise_missed_run
+    )
     try:
         await client.run(give_up)
     except ClientRejected as error:

@@ -11,7 +11,6 @@ from typing import Any
 
 from quorate.core.log import Problem
 from quorate.network.identity.client_registry import Registry
-from quorate.sites._disclosure.requests.refusals import FIXED_TEXT
 from quorate.sites.protocol import WAIT, Decision, Notice, Offer, Report
 from quorate.sites.queue.entries import now
 
@@ -134,7 +133,7 @@ class Board:
             site.since, site.is_known = now(), True
             self._log(f"`{self._name(number)}` is connected", "")
         before = site.decisions
-        site.decisions = {id: _read_decision(each) for id, each in report.decisions.items()}
+        site.decisions = report.decisions
         site.quorate = report.quorate
         for id, decision in site.decisions.items():
             if decision != before.get(id) and id in self._offers:
@@ -220,10 +219,3 @@ class Board:
                 }
             )
         return found
-
-
-def _read_decision(decision: Decision) -> Decision:
-    """Return a decision as it is meant: a site of version 0.5 reports a held study as this refusal, without a hint."""
-    if decision.state == "refused" and decision.why == FIXED_TEXT:
-        return Decision(state="asked", why=decision.why)
-    return decision

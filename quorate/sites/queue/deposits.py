@@ -29,7 +29,7 @@ def keep_deposits(answer: Answer, federation: Path, log: Callable[[str], None]) 
                 path.parent.mkdir(exist_ok=True)
                 write_atomically(path, report.deposit.encode())
                 stored = report.deposit
-        if stored is None or report.seen_deposit in (None, digest_deposit(stored)):
+        if stored is None or report.seen_deposit == digest_deposit(stored):
             return await answer(number, report)
         notice = await answer(number, report.model_copy(update={"seen": -1}))  # at once
         return notice.model_copy(update={"deposit": stored})

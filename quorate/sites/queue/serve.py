@@ -102,7 +102,8 @@ class QueueServer:
             QuorateError: if the queue can't be read at the start, or the server can't listen.
         """
         address = self.ports.resolve_addresses(self.identity)[0]
-        always = attendance.handler(self.identity, keep_deposits(self.board.answer, self.identity.folder, self._print))
+        answer = keep_deposits(self.board.answer, self.identity.folder, self._print)
+        always = attendance.handler(self.identity, answer, self._print)
         with self.queue.serving():
             self._recover()
             self._refresh()  # before clients connect: they end a training that is not offered

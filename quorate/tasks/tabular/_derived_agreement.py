@@ -2,49 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-from quorate.tasks.columns._derived import count_derived
 from quorate.tasks.columns._derived_choice import Distribution, add_derived, compute_extra_decay
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.histograms import _list_bounds
 from quorate.tasks.columns.shared import SharedColumn, split_counts_by_column
 
-OLD_SITES = (
-    "a site runs version 0.5 or earlier, so dates give no season, weekday or hour, and skewed numbers are clipped;"
-    " upgrade all sites for a better model"
-)
-LATE_OLD_SITE = (
-    "this run derives inputs from numbers and dates, which needs version 0.6 and the server's [task]: upgrade this"
-    ' site, or begin a new run with preprocessing = "0.5" in the server\'s [task]'
-)
-_MARK = (2.0,)  # the `edges` by which a site says that it can compute derived inputs; earlier servers ignore them
-
 
 def wants_derived(task: Mapping[str, Any]) -> bool:
     """Return whether a recipe's [task] asks for derived inputs."""
     return task.get("model") != "linear" and task.get("preprocessing", "auto") == "auto"
-
-
-def offer_derived(shared: Sequence[SharedColumn]) -> list[SharedColumn]:
-    """Return a site's description of its columns with a mark on each numeric predictor."""
-    marked = [each if each.kind == "category" else each.model_copy(update={"edges": _MARK}) for each in shared[:-1]]
-    return [*marked, shared[-1]]
-
-
-def all_offer_derived(sites: Iterable[Sequence[SharedColumn]]) -> bool:
-    """Return whether all sites have marked their numeric predictors."""
-    return all(each.kind == "category" or each.edges == _MARK for site in sites for each in site[:-1])
-
-
-def lacks_derived(own: Sequence[Mapping[str, Any]], task: Mapping[str, Any]) -> bool:
-    """Return whether a settled [task] has derived inputs which a site's description of its columns does not offer."""
-    if not wants_derived(task) or not any(count_derived(Feature.model_validate(each)) for each in task["features"]):
-        return False
-    return not all_offer_derived([[SharedColumn.model_validate(each) for each in own]])
 
 
 def settle_derived(

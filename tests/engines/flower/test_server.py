@@ -18,7 +18,6 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines.flower.messages import (
-    PROTOCOL,
     IdentityRequest,
     TaskHeader,
     read_record,
@@ -27,7 +26,7 @@ from quorate.engines.flower.messages import (
     to_record,
     validate_tensors,
 )
-from quorate.engines.grpc.protocol import Failed, ReplyHeader
+from quorate.engines.grpc.protocol import PROTOCOL, Failed, ReplyHeader
 from quorate.federated.round_log import read_rounds
 from quorate.network.frames import MalformedMessage
 from quorate.network.serialization import Blob
@@ -160,7 +159,7 @@ def test_nodes_with_another_recipe_or_a_used_number_are_rejected(tmp_path):
     served(tmp_path / "run", grid, chosen, said.append)
     refused = [text for text in said if "is rejected" in text]
     assert any("its client number 1 is already used by node" in text for text in refused)
-    assert any("its recipe differs in program" in text for text in refused)
+    assert any("its recipe differs from the server's in `program." in text for text in refused)
 
 
 def test_a_reply_that_was_not_accepted_has_no_effect(tmp_path):

@@ -19,7 +19,7 @@ from quorate.engines.trace import Trace
 from quorate.federated import Request, Server
 from quorate.federated.round_log import RoundLog
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.runs.federation.handshake import configuration_hashes
+from quorate.runs.federation.agreement import fingerprints
 from tests.engines.federation_lab import Lab, recipe
 
 LIKE = torch.arange(4.0)
@@ -54,7 +54,7 @@ async def stage(
     with closing(ServerStore(folder / "run" / "federation", identity.registry.registrations)) as store:
         limits = {"update": (LIKE,)}
         rules = SessionRules(
-            store.run, configuration_hashes(chosen), lambda kind: limits, chosen.federation, log.append
+            store.run, chosen.rules, lambda kind: limits, chosen.federation, log.append, fingerprints(chosen)
         )
         checkpoint = store.checkpoint()
         facts = {} if checkpoint is None else checkpoint.facts

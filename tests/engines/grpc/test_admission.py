@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import struct
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from quorate.core.version import VERSION
 from quorate.engines.grpc.admission import client_facts, columns_problem, recipe_problem
-from quorate.engines.grpc.protocol import PROTECTED_BUFFERS, PROTOCOL, Hello
+from quorate.engines.grpc.protocol import PROTOCOL, Hello, OtherProtocol, read_hello
 from quorate.runs.federation.agreement import column_fingerprints, fingerprints_and_limits
 from quorate.runs.recipe.recipe import parse
 from quorate.tasks import Data, Task
@@ -75,27 +77,8 @@ noise_multiplier = 1.0
 )
 def test_client_limits_may_be_stricter_than_the_recipe_but_not_looser(server, client, problem):
     hello = Hello(protocol=PROTOCOL, configuration={}, facts=fingerprints_and_limits(recipe_of(*client)))
-    found = recipe_problem(hello, {}, fingerprints_and_limits(recipe_of(*server)))
+    found = recipe_problem(hello, fingerprints_and_limits(recipe_of(*server)))
     assert found is None if problem is None else found.endswith(problem)
-
-
-@pytest.mark.integration
-def test_a_stricter_client_of_another_version_is_compared_as_before():
-    facts = {
-        name: each
-        for name, each in fingerprints_and_limits(recipe_of("", "max_epsilon = 2.0")).items()
-        if "limit" not in name
-    }
-    hello = Hello(protocol=PROTOCOL, configuration={}, facts=facts)
-    assert "`privacy.max_epsilon`" in recipe_problem(hello, {}, fingerprints_and_limits(recipe_of()))
-
-
-def test_a_client_that_protects_running_statistics_in_another_way_is_rejected():
-    server = {PROTECTED_BUFFERS: 4.0}
-    old, new = (Hello(protocol=PROTOCOL, configuration={}, facts=facts) for facts in ({}, server))
-    assert "install the server's version" in recipe_problem(old, {}, server)
-    assert recipe_problem(new, {}, server) is None
-    assert recipe_problem(new, {}, {}) is None  # the run is over
 
 
 @pytest.mark.integration
@@ -104,3 +87,13 @@ def test_each_client_decides_whether_to_leave_out_damaged_samples():
     table = {**recipe.tables["task"], "skip": True}
     client = fingerprints_and_limits(replace(recipe, tables={**recipe.tables, "task": table}))
     assert client == fingerprints_and_limits(recipe)
+
+
+def test_a_later_release_is_named_even_if_its_greeting_has_other_fields():
+    text = b'hello   {"protocol": 7, "configuration": {"release": "1.4.0"}, "abilities": ["new"]}'
+    with pytest.raises(OtherProtocol) as caught:
+        read_hello(struct.pack("<I", len(text)) + text)
+    assert caught.value.problem == (
+        f"it runs quorate 1.4.0 (protocol 7), but the server runs quorate {VERSION} (protocol {PROTOCOL}): install the"
+        " server's version on all machines, and repeat the same command"
+    )

@@ -5,13 +5,16 @@ from contextlib import closing
 
 import pytest
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.places import Places
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.grpc.sessions import ClientSessions, PendingRequest, SessionRules
 from quorate.network.identity.client_registry import registration
 
-RULES = SessionRules("", {}, lambda kind: {}, FederationSettings(max_protocol_violations=2), lambda text: None)
+RULES = SessionRules(
+    "", ReleaseRules(), lambda kind: {}, FederationSettings(max_protocol_violations=2), lambda text: None
+)
 
 
 @pytest.fixture

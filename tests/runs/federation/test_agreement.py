@@ -6,7 +6,7 @@ import pytest
 
 from quorate.engines.grpc.admission import recipe_problem
 from quorate.engines.grpc.protocol import PROTOCOL, Hello
-from quorate.runs.federation.agreement import column_fingerprints, configuration_hashes, fingerprints
+from quorate.runs.federation.agreement import column_fingerprints, fingerprints, list_differences
 from quorate.runs.recipe.recipe import parse
 from quorate.tasks.text import text
 from tests.runs.federation.recipes import RECIPE
@@ -27,7 +27,7 @@ def load(folder, classes, features=()):
 def test_a_client_with_other_classes_is_refused_unless_the_recipe_lists_all(tmp_path, own, features, fits):
     server, client = load(tmp_path / "server", "ab", features), load(tmp_path / "client", own, features)
     problem = recipe_problem(
-        Hello(protocol=PROTOCOL, configuration={}, facts=column_fingerprints(client)), {}, column_fingerprints(server)
+        Hello(protocol=PROTOCOL, configuration={}, facts=column_fingerprints(client)), column_fingerprints(server)
     )
     assert problem is None if fits else "other classes" in problem
     assert set(client.train.y.tolist()) == ({1, 2} if features else {0, 1})
@@ -38,8 +38,7 @@ def test_the_study_is_compared_only_if_it_is_set(tmp_path):
         parse(RECIPE.format(rounds=1) + each, "a", tmp_path)
         for each in ("", "[study]\nmin_cell = 5", "[study]\nmin_cell = 1")
     )
-    for compared, key in ((configuration_hashes, "study"), (fingerprints, "setting study.min_cell")):
-        assert (
-            compared(plain) == compared(same) == {name: each for name, each in compared(other).items() if name != key}
-        )
-        assert key in compared(other)
+    assert list_differences(plain, same) == []
+    assert list_differences(plain, other) == ["study"]
+    assert fingerprints(plain) == fingerprints(same)
+    assert fingerprints(other).keys() - fingerprints(plain).keys() == {"setting study.min_cell"}

@@ -10,7 +10,6 @@ import torch
 
 import quorate
 from quorate.core.errors import DataError
-from quorate.network.identity.credentials import ServerIdentity
 from quorate.privacy.differential.accounting import Release, epsilon
 from quorate.privacy.differential.ledger import Ledger
 from quorate.runs.federation import common_task
@@ -117,30 +116,3 @@ def test_a_site_that_returns_during_the_comparison_still_counts_as_having_left()
         compared = common_task.Compared(why="another scale", ends=ends)
         sites._reply(2, common_task.Question(own=own, comparison=1, compared=compared))
     assert sites._compared[2].ends
-
-
-@pytest.mark.slow
-def test_sites_that_offer_no_derived_inputs_get_the_features_of_0_5(tmp_path, identities, monkeypatch):
-    monkeypatch.setattr("quorate.tasks.tabular._derived_agreement.offer_derived", list)
-    for number in range(3):
-        write_table(tmp_path / f"s{number}", number)
-    text = table_recipe(tmp_path).to_toml().replace("rounds = 20", "rounds = 1")
-    _, _, log = federated(tmp_path, identities, parse(text, "federation", tmp_path))
-    age, *_ = read_run_recipe(tmp_path / "run").tables["task"]["features"]
-    assert set(age) == {"name", "kind", "center", "scale"}
-    assert any("a site runs version 0.5 or earlier" in line for line in log)
-
-
-@pytest.mark.parametrize(
-    ("derived", "edges", "state"), [({"reach": 8}, [], "refused"), ({"reach": 8}, [2], "settled"), ({}, [], "settled")]
-)
-def test_a_late_site_of_0_5_is_refused_if_the_run_has_derived_inputs(tmp_path, identities, derived, edges, state):
-    age = {"name": "age", "kind": "number"}
-    sick = {"name": "sick", "kind": "number"}
-    recipe = table_recipe(tmp_path).with_task({"features": [age | derived, sick]})
-    log = []
-    settled = common_task.make_settled_answer(recipe)
-    reply = common_task._make_reply(recipe, settled, ServerIdentity.load(identities), log.append)
-    answer = reply(1, common_task.Question(own=(age | {"edges": edges}, sick)))
-    assert answer.state == state
-    assert ("upgrade this site" in answer.why) == bool(log) == (state == "refused")

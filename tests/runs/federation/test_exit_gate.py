@@ -8,7 +8,6 @@ import re
 
 import pytest
 
-from quorate.engines.grpc.protocol import ALIVE
 from quorate.engines.grpc.servicer import Servicer
 from quorate.runs.federation.client import run_client
 from quorate.runs.recipe.recipe import parse
@@ -123,8 +122,7 @@ def provoke(folder, identities, privacy, marker):
     handle_failed = Servicer._handle_failed
 
     def record(self, session, header):
-        if header.id != ALIVE:
-            received.setdefault(faults[session.number], []).append(header.why)
+        received.setdefault(faults[session.number], []).append(header.why)
         handle_failed(self, session, header)
 
     def load(name, fault):

@@ -1,22 +1,20 @@
-"""All sites of a run read and split their tables by the run's rules, or are refused with the cause."""
+"""All sites of a run read and split their tables by the run's rules."""
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
 
-from quorate.core._release_rules import RULES_OF_0_3, RULES_OF_0_4, ReleaseRules
-from quorate.engines.grpc._table_reading import complete_facts, find_reading_problem, infer_reading_problem
-from quorate.engines.grpc.protocol import CLASSES
+from quorate.core._release_rules import RULES_OF_0_3, RULES_OF_0_4, RULES_OF_0_9, ReleaseRules
 from quorate.runs import run_folder
-from quorate.runs.federation._run_rules import describe_expected_reading, describe_reading, infer_rules, read_columns
+from quorate.runs.federation._run_rules import RELOADING, read_columns
 from quorate.runs.federation.agreement import fingerprints
 from quorate.runs.federation.client import run_client
-from quorate.runs.federation.common_task import make_counting_recipe
 from quorate.runs.recipe.recipe import resolve
-from quorate.tasks.columns.encoding import Feature
 from tests.engines.federation_lab import create_identities, lab, run
+from tests.runs.federation.relay_lab import relay_lab
 
 GRADE = {"name": "grade", "kind": "number", "center": 6.0, "scale": 2.0}
 PAIN = {"name": "pain", "kind": "category", "categories": ["Mild", "Severe"]}
@@ -47,6 +45,7 @@ def make_recipe(folder, unknown="no", **task):
         pytest.param(RULES_OF_0_3, [GRADE, SICK], {"features": [GRADE, SICK]}, id="unreadable today"),
         pytest.param(RULES_OF_0_3, [PAIN, SICK], {"features": [PAIN, SICK]}, id="other values today"),
         pytest.param(RULES_OF_0_4, [PAIN, SICK], {"features": [PAIN, SICK], "test": 0.2}, id="other split today"),
+        pytest.param(RULES_OF_0_9, [PAIN, SICK], {"features": [PAIN, SICK]}, id="latest release"),
     ],
 )
 def test_a_site_and_its_model_follow_the_rules_of_the_servers_run(tmp_path, rules, features, settings):
@@ -56,18 +55,11 @@ def test_a_site_and_its_model_follow_the_rules_of_the_servers_run(tmp_path, rule
     async def main():
         async with lab(tmp_path, of_server, create_identities(tmp_path, 1)) as it:
             await run_client(it.identity(0), recipe, tmp_path / "home", data=tmp_path, give_up=15, log=it.log.append)
+            return it.log
 
-    run(main)
+    assert not [line for line in run(main) if "rejected" in line]
     (model,) = tmp_path.glob("home/*/model")
     assert run_folder.read_run_recipe(model).rules == rules
-
-
-@pytest.mark.parametrize("preprocessing", ["auto", "0.3"])
-@pytest.mark.parametrize(("facts", "fits"), [({}, "0.3"), ({"statistics": 1.0}, "auto")], ids=["0.3", "0.4"])
-def test_an_earlier_site_is_refused_unless_it_reads_like_the_run(tmp_path, preprocessing, facts, fits):
-    of_server = describe_reading(make_recipe(tmp_path, preprocessing=preprocessing))
-    problem = find_reading_problem(complete_facts(facts), of_server)
-    assert (problem is None) == (preprocessing == fits)
 
 
 @pytest.mark.integration
@@ -80,60 +72,35 @@ def test_preprocessing_of_0_3_reads_none_as_missing_except_in_runs_of_0_4(tmp_pa
     assert columns["pain"].values.null_count() == missing
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    ("feature", "rules", "warnings"), [(GRADE, RULES_OF_0_3, 0), (PAIN, RULES_OF_0_4, 1), (SICK, RULES_OF_0_4, 0)]
-)
-def test_rules_of_an_earlier_server_are_inferred_or_a_warning_is_logged(tmp_path, feature, rules, warnings):
-    recipe = make_recipe(tmp_path)
-    columns, _ = read_columns(recipe, tmp_path)
-    log = []
-    assert infer_rules(recipe, tmp_path, columns, [Feature(**feature)], log.append) == rules
-    assert len(log) == warnings
-
-
-@pytest.mark.integration
-def test_fingerprints_differ_from_those_of_0_4_only_if_the_test_share_does(tmp_path):
-    stated = make_recipe(tmp_path, test=0.2)
-    of_0_4 = fingerprints(replace(stated, run_rules=RULES_OF_0_4))
-    assert fingerprints(make_recipe(tmp_path)) == of_0_4
-    assert fingerprints(stated) != of_0_4
-
-
-def test_counting_with_preprocessing_of_0_3_has_the_fingerprints_of_a_site_without_the_setting(tmp_path):
-    counting = make_counting_recipe(make_recipe(tmp_path, preprocessing="0.3"), [SICK])
-    assert counting.rules.old_reading
-    assert fingerprints(counting) == fingerprints(make_counting_recipe(make_recipe(tmp_path), [SICK]))
-
-
 def test_a_run_of_a_later_version_has_no_old_rules():
     for version in ("0.5.0.dev0", "0.10.0", "1.0.0"):
         assert ReleaseRules.from_facts({"quorate": version, "splits": "stratified"}) == ReleaseRules(
-            before_0_6=version.startswith("0.5."), before_0_8=version.startswith("0.5.")
+            before_0_6=version.startswith("0.5."),
+            before_0_8=version.startswith("0.5."),
+            before_0_10=version.startswith("0.5."),
         )
 
 
-@pytest.mark.parametrize(
-    ("settings", "rules", "is_accepted"),
-    [
-        ({}, None, False),
-        ({"preprocessing": "0.3"}, None, False),
-        ({"predictors": ["pain"]}, None, True),
-        ({"model": "linear"}, None, True),
-        ({"predictors": ["pain"], "preprocessing": "0.3"}, None, False),
-        ({}, RULES_OF_0_3, True),
-        ({}, RULES_OF_0_4, True),
-    ],
-)
-def test_a_site_that_reports_no_reading_is_refused_unless_the_run_implies_it(tmp_path, settings, rules, is_accepted):
-    recipe = replace(make_recipe(tmp_path, **settings), run_rules=rules)
-    of_server = describe_expected_reading(recipe)
-    assert (infer_reading_problem({}, of_server) is None) == is_accepted
-    assert infer_reading_problem(describe_reading(recipe), of_server) is None
+@pytest.mark.integration
+def test_a_stated_test_share_differs_from_the_default_only_if_held_out_would_replace_it(tmp_path):
+    stated, default = make_recipe(tmp_path, test=0.2), make_recipe(tmp_path)
+    assert fingerprints(stated) != fingerprints(default)
+    assert fingerprints(replace(stated, run_rules=RULES_OF_0_4)) == fingerprints(
+        replace(default, run_rules=RULES_OF_0_4)
+    )
 
 
-@pytest.mark.parametrize("preprocessing", ["auto", "0.3"])
-@pytest.mark.parametrize(("facts", "fits"), [({}, "0.3"), ({CLASSES: 7.0}, "auto")], ids=["0.3", "0.4"])
-def test_reported_classes_tell_the_version_in_a_program_without_rounds(tmp_path, preprocessing, facts, fits):
-    of_server = describe_expected_reading(make_recipe(tmp_path, preprocessing=preprocessing)) | {CLASSES: 7.0}
-    assert (infer_reading_problem(facts, of_server) is None) == (preprocessing == fits)
+@pytest.mark.slow
+def test_ranks_without_rounds_follow_the_rules_of_the_servers_run(tmp_path):
+    tables = {"workers": 2, "task": {"name": "digits"}, "program": {"name": "synchronous_sgd", "steps": 2, "batch": 8}}
+    recipe = resolve(tables | {"optimizer": {"name": "sgd", "lr": 0.1}}, "ranks", tmp_path)
+
+    async def main():
+        async with relay_lab(tmp_path, replace(recipe, run_rules=RULES_OF_0_9), create_identities(tmp_path, 2)) as it:
+            await asyncio.gather(it.join(0, recipe), it.join(1, recipe), it.server)
+            return it.log
+
+    assert run(main).count(RELOADING) == 2
+    assert [run_folder.read(each.parent)["rules"] for each in tmp_path.glob("home-*/*/run.json")] == [
+        ["before_0_10"]
+    ] * 2

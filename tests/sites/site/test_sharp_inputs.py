@@ -50,7 +50,7 @@ def test_knots_in_the_answer_of_the_agreement_are_refused(ward, monkeypatch):
     from quorate.engines.grpc.questions import Answer
 
     async def ask(*arguments):
-        return Answer(state="settled", task={"features": KNOTS, "l2": 0.01}, why="rules: knows_0_6")
+        return Answer(state="settled", task={"features": KNOTS, "l2": 0.01})
 
     monkeypatch.setattr("quorate.runs.federation.common_task.ask", ask)
     id = ward.offer(task="")

@@ -13,7 +13,7 @@ from quorate.tasks.columns._derived_choice import Distribution, add_derived
 from quorate.tasks.columns._trained import list_far_values
 from quorate.tasks.columns.encoding import Feature, inputs
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.tabular._derived_agreement import all_offer_derived, offer_derived, settle_derived
+from quorate.tasks.tabular._derived_agreement import settle_derived
 from tests.tasks.tabular.tables import draw_trips, encode, load
 
 
@@ -91,11 +91,7 @@ def test_sites_agree_on_derived_inputs_from_counts(is_noisy, is_coarse):
     miles = np.random.default_rng(0).lognormal(size=1000)
     given = [("day", "date", 18000.0 + np.arange(1000)), ("miles", "number", miles), ("fare", "number", miles)]
     columns = ByName({name: Column(name, kind, pl.Series(values)) for name, kind, values in given})
-    of_0_5 = shared.disclose_columns(columns, "fare")
-    offered = offer_derived(of_0_5)
-    assert all_offer_derived([offered])
-    assert not all_offer_derived([offered, of_0_5])
-    agreed, _ = shared.merge_schemas([offered])
+    agreed, _ = shared.merge_schemas([shared.disclose_columns(columns, "fare")])
     agreed = shared.refine_bins(agreed, shared.count_rows(columns, agreed))
     total = shared.count_rows(columns, agreed)
     found = counting.derive_task_settings(agreed, total)

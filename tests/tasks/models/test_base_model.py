@@ -10,8 +10,8 @@ from safetensors.torch import load_file, save_file
 
 import quorate
 from quorate.core.errors import QuorateWarning, RecipeError, RunError
-from quorate.engines.grpc.admission import is_base_unchecked, recipe_problem
-from quorate.engines.grpc.protocol import PROTOCOL, Hello
+from quorate.engines.grpc.admission import recipe_problem
+from quorate.engines.grpc.protocol import make_hello
 from quorate.runs import run_folder
 from quorate.runs.federation.agreement import base_model_fingerprints, fingerprints
 from quorate.runs.federation.handshake import load_federated_training
@@ -155,9 +155,8 @@ def admit(server, client, data):
         fingerprints(each) | base_model_fingerprints(load_federated_training(each, data).base_model)
         for each in (load(server), load(client))
     )
-    assert not is_base_unchecked(theirs, ours)
-    assert is_base_unchecked(fingerprints(load(client)), ours)
-    return recipe_problem(Hello(protocol=PROTOCOL, configuration={}, facts=theirs), {}, ours)
+    assert recipe_problem(make_hello(fingerprints(load(client))), ours) is not None  # it sends no digest
+    return recipe_problem(make_hello(theirs), ours)
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ from quorate.engines.grpc.peers.protocol import (
     PortOffer,
     Refused,
 )
-from quorate.engines.grpc.protocol import NO_REQUEST, RequestState
+from quorate.engines.grpc.protocol import Note
 from quorate.engines.grpc.stream import ClientStream
 from quorate.network.background import start_task
 from quorate.network.frames import MalformedMessage, MessageHeader
@@ -193,7 +193,7 @@ class PeerDirectory:
             member.credentials = credentials
         else:
             why = f"other clients can't reach port {member.port} of this client, so it only downloads from them"
-            member.stream.send(RequestState(id=NO_REQUEST, state="dropped", why=why))
+            member.stream.send(Note(text=why))
 
     @asynccontextmanager
     async def publishing_blocklist(self, find: Callable[[], Sequence[str]]) -> AsyncIterator[None]:

@@ -13,12 +13,14 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import (
     ClientRejected,
+    OtherRules,
     ServerUnreachable,
     read_message,
 )
@@ -27,14 +29,14 @@ from quorate.engines.grpc.protocol import (
     KEEPALIVE,
     METHOD,
     NO_REQUEST,
-    PROTOCOL,
+    RULES,
     SERVICE,
     End,
     Failed,
-    Hello,
     Refusal,
     Welcome,
-    trim_facts,
+    format_rules,
+    make_hello,
 )
 from quorate.engines.grpc.relay.encryption import KeyAgreement
 from quorate.engines.grpc.relay.endpoint import Endpoint
@@ -62,6 +64,7 @@ from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
 
 _FAREWELL_SECONDS = 2.0  # for the server to receive a client's last message
+_JOIN_AGAIN = "start this client again to take part in it"
 _AGAIN = "when the server's run is resumed, the same command continues from the last checkpoint"
 
 
@@ -89,7 +92,7 @@ class RelayClient(ReconnectingClient[dict[str, float | None]]):
     """The connection of one client to its server.
 
     Args:
-        configuration: hashes of the recipe's tables, by key.
+        rules: the rules of earlier releases by which the client has loaded its task.
         facts: numeric facts about the client, such as `samples`.
         work: runs the client's rank to the end of its program, in a thread of its own.
         log: callback that receives each event as a line of text.
@@ -103,7 +106,7 @@ class RelayClient(ReconnectingClient[dict[str, float | None]]):
     def __init__(
         self,
         identity: ClientIdentity,
-        configuration: Mapping[str, str],
+        rules: ReleaseRules,
         facts: Mapping[str, float],
         work: Callable[[Participation], Finished],
         settings: FederationSettings,
@@ -114,7 +117,7 @@ class RelayClient(ReconnectingClient[dict[str, float | None]]):
         compare: Compare = lambda others: (),
     ) -> None:
         super().__init__(identity, settings, log)
-        self._configuration = configuration
+        self._rules = rules
         self._facts = facts
         self._compare = compare
         self._work = work
@@ -184,10 +187,14 @@ class RelayClient(ReconnectingClient[dict[str, float | None]]):
         identity, settings = self._identity, self._settings
         async with open_channel(identity, address, channel_options(settings)) as channel:
             call: Any = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
-            facts = trim_facts({**self._facts, KEEPALIVE: settings.keepalive})
-            hello = Hello(protocol=PROTOCOL, configuration=dict(self._configuration), facts=facts)
-            await call.write(frame(hello))
-            welcome = await await_welcome(call, self._compare, self._log, settings.stall)
+            facts = {**self._facts, KEEPALIVE: settings.keepalive}
+            await call.write(frame(make_hello(facts, {RULES: format_rules(self._rules)})))
+            try:
+                welcome = await await_welcome(call, self._compare, self._log, settings.stall)
+            except OtherRules:
+                if self._participation is None:
+                    raise
+                raise RunError("the server has begun another run", _JOIN_AGAIN) from None
             self._raise_if_refused(welcome)
             assert isinstance(welcome, Welcome)
             keys = self._enter_run(welcome)
@@ -227,7 +234,7 @@ class RelayClient(ReconnectingClient[dict[str, float | None]]):
         """Return this client's key agreement for encrypting messages between clients; it is created once per run."""
         if self._welcome is None or self._welcome.run != welcome.run or self._keys is None:
             if self._participation is not None:
-                raise RunError("the server has begun another run", "start this client again to take part in it")
+                raise RunError("the server has begun another run", _JOIN_AGAIN)
             if welcome.number != self._identity.number:
                 own = self._identity.number
                 raise RunError(f"this client has number {own} in its bundle, but {welcome.number} at the server")
@@ -271,7 +278,7 @@ class RelayClient(ReconnectingClient[dict[str, float | None]]):
                         return header.measures
                     self._dispatch_message(header, content)
         except MalformedMessage as error:  # again after a reconnection, as the server would repeat it
-            problem = RunError(f"the server has sent {error.problem}", "use its version of quorate")
+            problem = RunError(f"the server has sent {error.problem}")
             await self._leave(call, reading, problem)
             raise problem from error
         except QuorateError as error:

@@ -16,7 +16,7 @@ from quorate.network.frames import Count, Digest, Id, MessageHeader, Name, Numbe
 WINDOW = 8
 """Chunks that a rank may send another one before that one has begun to receive them."""
 _RECOVERS = "recovers"
-"""The fact in `Hello` of a client that knows `_Recovery`, and whose program allows it."""
+"""The fact in `Hello` of a client whose program allows a `_Recovery`."""
 Text = Annotated[str, Field(max_length=2000)]
 
 

@@ -8,17 +8,14 @@ from typing import Any
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
-from quorate.engines.grpc._table_reading import infer_reading_problem
 from quorate.engines.grpc.admission import (
-    UNCHECKED_BASE,
     client_facts,
+    correct_rules,
     differing_code_files,
-    is_base_unchecked,
     recipe_problem,
-    version_problem,
 )
 from quorate.engines.grpc.data_comparison import request_comparison
-from quorate.engines.grpc.protocol import KEEPALIVE, Hello, Refusal, Welcome
+from quorate.engines.grpc.protocol import KEEPALIVE, Hello, OtherProtocol, Refusal, Welcome
 from quorate.engines.grpc.relay.members import Member
 from quorate.engines.grpc.relay.protocol import FROM_CLIENT, Acknowledgement, Admission, Attendance
 from quorate.engines.grpc.relay.server import RelayServer
@@ -82,10 +79,8 @@ class RelayServicer:
             self._rules.log(Problem(f"a connection can't be accepted now: {describe(error)}"))
             stream.close(Refusal(why="it can't read its list of clients", final=False))
             return None
-        hello = await stream.expect(Hello, self._rules.settings.stall)
-        if not isinstance(hello, Hello) or self._reject_if_problem(
-            self._admission_problem(number, name, hello), number, name, stream
-        ):
+        hello = await self._receive_hello(number, name, stream)
+        if hello is None:
             return None
         data = await request_comparison(stream, hello, self._rules)
         if data is None or self._reject_if_problem(data.why if data.ends else None, number, name, stream):
@@ -105,8 +100,6 @@ class RelayServicer:
             return None
         if self._reject_if_problem(self._rejoin_problem(member, name, attendance.process), number, name, stream):
             return None
-        if is_base_unchecked(hello.facts, self._rules.fingerprints):
-            self._rules.log(Problem(f"client {number} `{name}` may have another base model: {UNCHECKED_BASE}"))
         for file in differing_code_files(hello, self._rules.fingerprints):
             self._rules.log(
                 Problem(f"client {number} `{name}` trains with different code: its `{file}` is not the server's")
@@ -127,6 +120,23 @@ class RelayServicer:
         self._server.changed.set()
         return member
 
+    async def _receive_hello(self, number: int, name: str, stream: ClientStream) -> Hello | None:
+        """Return a client's first message; None if the client can't take part as it is."""
+        try:
+            hello = await stream.expect_hello(self._rules.settings.stall)
+        except OtherProtocol as error:
+            self._reject_if_problem(error.problem, number, name, stream)
+            return None
+        if hello is None:
+            return None
+        correction = correct_rules(hello, self._rules.release)
+        if correction is not None:
+            stream.send(correction)
+            return None
+        if self._reject_if_problem(self._admission_problem(number, name, hello), number, name, stream):
+            return None
+        return hello
+
     def _reject_if_problem(self, problem: str | None, number: int, name: str, stream: ClientStream) -> bool:
         """If there is a `problem`, log it and refuse the client's stream; return whether the client was rejected."""
         if problem is not None:
@@ -137,14 +147,10 @@ class RelayServicer:
     def _admission_problem(self, number: int, name: str, hello: Hello) -> str | None:
         """Return why a client can't take part in this run; None if it can."""
         ranks = self._server.ranks
-        problem = version_problem(hello)
-        if problem is not None:
-            return problem
         if number >= ranks.clients:
             others = f"clients 0 to {ranks.clients - 1}{' and the server' if ranks.hosted else ''}"
             return f"the recipe has {ranks.size} workers, {others}, but `{name}` has number {number}"
-        problem = recipe_problem(hello, self._rules.configuration, self._rules.fingerprints)
-        return problem or infer_reading_problem(hello.facts, self._rules.fingerprints)
+        return recipe_problem(hello, self._rules.fingerprints)
 
     def _rejoin_problem(self, member: Member, name: str, process: str) -> str | None:
         """Return why a client's process can't rejoin, or None if it can; a client that restarted mid-run is dropped."""

@@ -11,7 +11,6 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core._shared_state import FingerprintFile
 from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import RecipeError, RunError
@@ -27,13 +26,12 @@ from quorate.runs import run_folder
 from quorate.runs._model.signature_file import save_signature
 from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import require_mps_support
-from quorate.runs.federation._run_rules import describe_reading
+from quorate.runs.federation._run_rules import follow_run_rules
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     _identify_untrained_weights,
     base_model_fingerprints,
     column_fingerprints,
-    configuration_hashes,
     fingerprints,
     make_data_comparison,
     require_common_scale,
@@ -121,6 +119,22 @@ async def run_rank(
     device, threads = resolve_device(device), threads or 1
     torch.set_num_threads(threads)
     require_settled(recipe)
+    take_part = partial(_take_part, identity, home, data, part, give_up, log, device, threads)
+    return await follow_run_rules(take_part, recipe, identity, data, give_up, log)
+
+
+async def _take_part(
+    identity: ClientIdentity,
+    home: Path,
+    data: Path | None,
+    part: tuple[int, int] | None,
+    give_up: float | None,
+    log: Log,
+    device: str,
+    threads: int,
+    recipe: Recipe,
+) -> dict[str, float | None]:
+    """Load and check the task, and run this client's rank."""
     task = recipe.task(data)
     require_common_scale(task, recipe)
     shard = select_client_shard(recipe, task, part)
@@ -132,14 +146,14 @@ async def run_rank(
     base = training.base_model
     known = known | _identify_untrained_weights(training, whole=recipe.plan(recipe.workers).collective)
     del training  # it is built again once the sizes of all shards are known
-    known = known | base_model_fingerprints(base) | describe_reading(recipe)
+    known = known | base_model_fingerprints(base)
     work = partial(_run_rank_program, recipe, replace(task, base_model=base), shard, home, data, log, device, threads)
     facts = {"samples": float(len(shard)), **fingerprints(recipe), **column_fingerprints(task), **known}
     if _can_replace_ranks(recipe):
         facts[_RECOVERS] = 1.0
     client = RelayClient(
         identity,
-        configuration_hashes(recipe),
+        recipe.rules,
         facts,
         work,
         recipe.federation,
@@ -177,24 +191,6 @@ def _require_model(home: Path, run: str) -> None:
         )
 
 
-def _read_as_at_start(recipe: Recipe, task: Task, folder: Path, data: Path | None) -> Task:
-    """Return the task, loaded again if this client began the run with a version that read tables in another way.
-
-    Raises:
-        RunError: if that changes the number of samples, which the server has been told already.
-    """
-    rules = ReleaseRules.from_facts(run_folder.read(folder))
-    if rules.old_reading == recipe.rules.old_reading:
-        return replace(task, rules=rules)
-    original = replace(recipe, run_rules=rules).task(data)
-    if len(original.train) != len(task.train):
-        raise RunError(
-            f"the run began with a version that reads {len(original.train)} samples here, not {len(task.train)}",
-            "finish it with that version, or begin a new run",
-        )
-    return replace(original, base_model=task.base_model)
-
-
 def _run_rank_program(
     recipe: Recipe,
     task: Task,
@@ -219,7 +215,6 @@ def _run_rank_program(
         run_folder.create(folder, recipe, ENGINE, recipe.workers, data, {"rank": rank, **base})
     torch.set_num_threads(threads)  # of the thread that runs the program
     with run_folder.hold_while_running(folder, {"device": device, "threads": threads}):
-        task = _read_as_at_start(recipe, task, folder, data)
         training = training_of_rank(recipe, task, participation.start.samples, rank, shard)
         if device != "cpu":
             training.move_to(device, model_only=True)

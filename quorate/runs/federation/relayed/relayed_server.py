@@ -28,17 +28,15 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs._preparation import RemoteServer, prepare_party
-from quorate.runs.federation._run_rules import describe_expected_reading
 from quorate.runs.federation.agreement import (
     _expect_untrained_weights,
     base_model_fingerprints,
     column_fingerprints,
-    configuration_hashes,
     describe_test_data,
     fingerprints,
     require_common_scale,
 )
-from quorate.runs.federation.common_task import require_settled
+from quorate.runs.federation.common_task import make_settled_answer, require_settled
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.federation.relayed.rank_recorders import NoRecorder, ServerRecorder
@@ -169,15 +167,15 @@ async def run_server(
             | base_model_fingerprints(training.base_model, of_server=True)
             | _expect_untrained_weights(training, whole=recipe.plan(recipe.workers).collective)
         )
-        if not recipe.rules.before_0_5:  # the clients of an earlier run take its rules from their own folders
-            agreed |= describe_expected_reading(recipe)
         data_of, settings = describe_test_data(task, recipe), recipe.federation
-        rules = SessionRules(name, configuration_hashes(recipe), lambda kind: {}, settings, log, agreed, data_of)
+        rules = SessionRules(name, recipe.rules, lambda kind: {}, settings, log, agreed, data_of)
         trace, run = Trace(ranks.size), OpenRun(where, recipe, ranks.size, lambda: training, progress, log)
         with closing(ServerRecorder(run, trace)) as recorder:
             server = RelayServer(ranks, identity, rules, recipe.record, recorder, trace, recipe.steps)
             serving = RelayServicer(server, identity, rules).serve
-            async with listening(serving, ranks.clients, identity, recipe.federation, address) as port:
+            answer = make_settled_answer(recipe)
+            reply = None if answer is None else (lambda number, question: answer)
+            async with listening(serving, ranks.clients, identity, settings, address, reply, log=log) as port:
                 on_listening(port)
                 async with companion(server) if companion is not None else nullcontext():
                     try:
@@ -209,7 +207,7 @@ async def notify_waiting_clients(
     """Tell waiting clients that the run has finished, for `reconnect_grace` seconds or until all have connected."""
     ranks, facts = assign_ranks(recipe), run_folder.read(where)
     settings, prints = recipe.federation, fingerprints(recipe)
-    rules = SessionRules(facts["id"], configuration_hashes(recipe), lambda kind: {}, settings, log, prints)
+    rules = SessionRules(facts["id"], recipe.rules, lambda kind: {}, settings, log, prints)
     server = RelayServer(ranks, identity, rules, recipe.record, NoRecorder(), Trace(ranks.size))
     async with listening(
         RelayServicer(server, identity, rules).serve, ranks.clients, identity, settings, address

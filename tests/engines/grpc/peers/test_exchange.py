@@ -13,12 +13,12 @@ from quorate.engines.grpc import server as grpc_engine
 from quorate.engines.grpc.peers import directory
 from quorate.engines.grpc.peers import port as ports
 from quorate.engines.grpc.peers.protocol import FROM_SERVERS, PORT, Refused
-from quorate.engines.grpc.protocol import PROTOCOL, Failed, Hello, Ready
+from quorate.engines.grpc.protocol import Failed, Ready, make_hello
 from quorate.network.frames import unframe
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.identity.x509 import fingerprint
-from quorate.runs.federation.handshake import configuration_hashes
+from quorate.runs.federation.agreement import fingerprints
 from tests.engines.federation_lab import ScriptedClient, create_identities, lab, recipe, run
 
 D = 4810  # parameters of the digits model
@@ -104,7 +104,7 @@ def test_revoked_certificates_are_pushed_to_connected_clients(tmp_path):
     async def main() -> None:
         async with lab(tmp_path, exchanging(3, 2), identities) as it, ScriptedClient(it, 0) as client:
             facts = {"samples": 9.0, PORT: 0.0}
-            await client.send(Hello(protocol=PROTOCOL, configuration=configuration_hashes(it.recipe), facts=facts))
+            await client.send(make_hello(facts | fingerprints(it.recipe)))
             await client.call.read()  # `Welcome`
             await client.send(Ready(held=(), busy=None))
             assert unframe(await client.call.read(), FROM_SERVERS)[0] == Refused(certificates=())

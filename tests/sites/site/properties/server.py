@@ -105,7 +105,7 @@ class Server:
 
     async def write(self, data):
         header, content = product.frames.unframe(data, (*protocol.FROM_CLIENTS, protocol.Compared))
-        if not (isinstance(header, protocol.Failed) and header.id == protocol.ALIVE):
+        if not isinstance(header, protocol.Heartbeat):
             digest = hashlib.sha256(content).hexdigest()
             self.messages.append((header.kind, header.model_dump(mode="json") | {"content": digest}))
             self._inbox.put_nowait((header, bytes(content)))
@@ -155,7 +155,7 @@ class Server:
         size, run = self._recipe["workers"], next(self._ids)
         self._send(protocol.Welcome(run=run, federation="test", name="site", number=0, size=size, chunk=_CHUNK))
         await self._receive()
-        keys = _KeyExchange(self._recipe, self._request, hello.facts)
+        keys = _KeyExchange(self._recipe, self._request)
         for kind, round, numbers in [("train", 0, {})] if self._is_counting else self._script.requests:
             announced, more = await keys.prepare(round) if kind == "train" else ({}, {})
             if announced is not None:
@@ -194,7 +194,7 @@ class Server:
 class _KeyExchange:
     """Prepares secure aggregation by the protocol's own code, with simulated other clients."""
 
-    def __init__(self, recipe, request, facts):
+    def __init__(self, recipe, request):
         privacy = recipe.get("privacy", {})
         name, self._size, self._request = privacy.get("secure_aggregation"), recipe["workers"], request
         self._protocol = name and registry.build(
@@ -202,8 +202,6 @@ class _KeyExchange:
         )
         self._others = simulated_participants(self._size, PrivacySettings(min_clients=privacy.get("min_clients", 3)))
         self._announcement, self._numbers = None, {"terms": float(self._size), "weight_unit": 2048.0}
-        if protocol.PROTECTED_BUFFERS in facts:
-            self._numbers["buffer_words"] = facts[protocol.PROTECTED_BUFFERS]
 
     async def prepare(self, round):
         """Return the further tensors and numbers of a training request; no tensors if the site has refused."""
