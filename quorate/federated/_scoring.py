@@ -20,7 +20,6 @@ from quorate.federated import InMemoryReply, Request, Server
 from quorate.federated.folds import Fold
 from quorate.federated.pooled_measures import PooledMeasure
 from quorate.federated.statistics import QUERY
-from quorate.federated.statistics._versions import WITH_VIEWS, read_version
 from quorate.federated.statistics.attempts import Attempts, Incomplete, Missing
 from quorate.federated.statistics.messages import CLEAR, MASKED, Format, Sums
 from quorate.federated.statistics.rounds import StatisticsUnavailable, _format_missing
@@ -98,8 +97,7 @@ class Scoring:
             StatisticsUnavailable: If too few clients answer.
         """
         attempts = _MarkedAttempts(server, self.sums, patience, request.round)
-        outdated = [client for client in clients if read_version(server.facts(client)) < WITH_VIEWS]
-        missing = dict.fromkeys(outdated, Missing("error", "it needs version 0.6 of quorate"))
+        missing = dict[int, Missing]()
         least = max(least, self.sums.least)
         while True:
             able = sorted(set(clients).difference(missing))

@@ -86,7 +86,7 @@ class WeightUnit:
     def find_problem(self, round: int, reply: Reply) -> str | None:
         """Return why a reply would have a wrong weight in a round's sum; None if its weight is right.
 
-        Clients of version 0.3 cap a weight that exceeds the unit, and a late reply may be of another unit.
+        A late reply may be of another unit.
         """
         unit, weight = self.fix(round), self._protected.weight(reply.numbers)
         if math.isclose(reply.numbers[WEIGHT] * unit, weight, rel_tol=1e-9):

@@ -27,12 +27,12 @@ from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
 from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.statistics import Procedure
-from quorate.statistics._details import OLD_SITES, Details
+from quorate.statistics._details import Details
 from quorate.statistics._disclosure.screening.plan_tests import build_scope
 from quorate.statistics._log_rank import describe_test
-from quorate.statistics._screening.notes import NO_MEDIANS, NOT_SCREENED, list_notes
+from quorate.statistics._screening.notes import NO_MEDIANS, list_notes
 from quorate.statistics._screening.plans import describe_plan, require_intact_subgroup, warn_of_subgroup
-from quorate.statistics._screening.procedure import Screening, screen
+from quorate.statistics._screening.procedure import screen
 from quorate.statistics._screening.ungrouped import leave_out_ungrouped
 from quorate.statistics._selection import count_exclusions
 from quorate.statistics.cohort import Description
@@ -174,11 +174,8 @@ async def regression(
     missing = list[str]()
     rounds.restore(initial)
     scope = build_scope(design, models, bool(study.describe_by))
-    screening = Screening(scope, warnings=(NOT_SCREENED,) if study.min_cell > 1 else ())
-    is_current = await rounds.can_screen()  # sites of 0.4 answer neither a screening nor the details
-    if is_current:
-        screening = await rounds.run(screen(scope, study.min_cell, bool(study.medians)))
-        screening = await rounds.run(leave_out_ungrouped(screening, study))
+    screening = await rounds.run(screen(scope, study.min_cell, bool(study.medians)))
+    screening = await rounds.run(leave_out_ungrouped(screening, study))
     min_cell = screening.tighten(study).min_cell
     recoding = screening.recoding
     require_intact_subgroup(scope, recoding)
@@ -186,23 +183,20 @@ async def regression(
 
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
     details = Details(fit)
-    if is_current:
-        for result, step in details.list_steps(screening, study):
-            await run_unless_withheld(result, step)
-    else:
-        details.notes.append(OLD_SITES)
+    for result, step in details.list_steps(screening, study):
+        await run_unless_withheld(result, step)
     description = None
     if study.describe is not False:
         test = "" if details.log_rank is None else describe_test(details.log_rank, len(fit.sites))
         result = "medians" if study.medians else "cohort table"
-        description = await run_unless_withheld(result, screening.describe_cohort(study, test, is_current))
+        description = await run_unless_withheld(result, screening.describe_cohort(study, test))
         if description is None and study.medians:  # the rest of the table needs no approval
             without_medians = study.model_copy(update={"medians": False})
-            describing = screening.describe_cohort(without_medians, test, is_current)
+            describing = screening.describe_cohort(without_medians, test)
             description = await run_unless_withheld("cohort table", describing)
             if description is not None:
                 missing.append(NO_MEDIANS)
-    if description is not None and schema._criteria and is_current:
+    if description is not None and schema._criteria:
         counting = count_exclusions(schema, description.cohort)
         details.exclusions = await run_unless_withheld("numbers of excluded rows", counting) or ()
 

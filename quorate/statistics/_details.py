@@ -37,10 +37,6 @@ from quorate.statistics.regression.validation import _has_maximum
 from quorate.statistics.results import Exclusion, HypothesisTest
 
 NOT_CHECKED = "The sites' data were not checked for other units and codes."
-OLD_SITES = (
-    "A site has an earlier version of quorate, or the run began with one. Some tests are therefore missing. Upgrade"
-    " all sites, and run the study again."
-)
 
 
 def build_statistics(

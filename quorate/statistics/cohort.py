@@ -77,14 +77,12 @@ def describe(
     *,
     has_rules: bool = False,
     _test: str = "",
-    _is_fine: bool = False,
 ) -> Procedure[Description]:
     """Describe all rows of the sites, held-out ones included. The arguments are those of `build_statistics`.
 
     Args:
         has_rules: Whether a site has rules, and so counts for the curves only in periods with enough people.
         _test: A sentence on the exact log-rank test, if a regression has computed it.
-        _is_fine: Whether all sites can count on a finer grid than `times`, and can compute that test.
     """
     layout, rule = Layout(schema), CellRule(settings.min_cell, schema.has_groups)
     sums = yield Query(CohortSums.name, {})
@@ -122,13 +120,11 @@ def describe(
         group_totals=np.ones(1, dtype=bool) if groups is None else np.isfinite(overall.rows[0, groups]),
         group_events=np.isfinite((overall.totals if groups is None else overall.rows[:, groups]).sum(axis=0)),
     )
-    if group is not None and _is_fine and not (_test or has_rules) and shown.group_totals.all():
+    if group is not None and not (_test or has_rules) and shown.group_totals.all():
         test = yield from add_prefix(compare_curves(schema, group), _OWN_TEST)
         _test = "" if test is None else describe_test(test, len(numbers))
     if schema.entry is None or (has_rules and settings.min_cell > 1):
-        estimating = survival.estimate_curves(
-            schema, settings, shown, has_rules=has_rules, _has_test=bool(_test), _is_fine=_is_fine
-        )
+        estimating = survival.estimate_curves(schema, settings, shown, has_rules=has_rules, _has_test=bool(_test))
     else:
         estimating = _late_entry.estimate_curves(schema, settings, shown)
     whole, *others = yield from estimating

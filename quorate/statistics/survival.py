@@ -145,11 +145,7 @@ def build_statistics(schema: Schema, settings: StudySettings, _sites: int = 1) -
     with_rules: list[Statistic] = [GridTests(grid, _sites), GridCounts(grid), OwnGridCounts(grid)]
     if not settings.times:
         return [*with_rules, _FollowUp(schema), counts]
-    return [
-        *with_rules,
-        counts,
-        Renamed(replace(counts, times=tuple(_divide_grid(counts.times, 2 * _INTERVALS))), _FINE),
-    ]
+    return [*with_rules, Renamed(replace(counts, times=tuple(_divide_grid(counts.times, 2 * _INTERVALS))), _FINE)]
 
 
 def _divide_grid(times: Sequence[float], intervals: int) -> Floats:
@@ -277,14 +273,12 @@ def estimate_curves(
     *,
     has_rules: bool = False,
     _has_test: bool = False,
-    _is_fine: bool = False,
 ) -> Procedure[tuple[SurvivalCurve, ...]]:
     """Return the curve of all rows, and then that of each category of `curves_by`.
 
     Args:
         has_rules: Whether a site has rules, and so counts only in periods with enough people.
         _has_test: Whether the study has an exact log-rank test, which replaces that on the grid.
-        _is_fine: Whether to count between the recipe's times, too. A few long intervals would bias the curve.
     """
     if not shown.total:
         return (_withhold_curve(ALL, _TOO_FEW),)
@@ -294,7 +288,7 @@ def estimate_curves(
     choice = yield from _choose_step(settings)
     grid = _build_grid(settings.times, choice)
     name = _ExitCounts.name
-    if _is_fine and settings.times:
+    if settings.times:  # a few long intervals would bias the curve
         name = _FINE + name
         grid = _divide_grid(grid.tolist(), 2 * _INTERVALS)
     is_listed = np.isin(grid, settings.times or grid)
@@ -304,7 +298,7 @@ def estimate_curves(
     names = () if group is None else schema.predictors[group].categories
     present = [index for index in range(len(names)) if rows[index].any()]
     drawn = [index for index in present if shown.group_totals[index]]
-    is_round = is_listed & _is_fine if settings.times else _find_round_times(grid, people, rule)
+    is_round = is_listed if settings.times else _find_round_times(grid, people, rule)
     parts = [
         _coarsen_counts(rows[index], people[index], rule, not shown.group_events[index], is_round) for index in drawn
     ]

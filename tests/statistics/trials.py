@@ -61,7 +61,7 @@ class Trial:
         if self.schema.entry is not None and not self.has_rules:
             return self.run(_late_entry.estimate_curves(self.schema, self.study, shown))
         arguments = self.schema, self.study, shown
-        return self.run(survival.estimate_curves(*arguments, has_rules=self.has_rules, _is_fine=True))
+        return self.run(survival.estimate_curves(*arguments, has_rules=self.has_rules))
 
     def measure_errors(self, curve, estimate=None):
         """Check a curve's numbers at risk, and return its distances from the estimate of the pooled rows."""

@@ -10,8 +10,8 @@ QUERY = "query:"
 """The prefix of the kinds of requests that ask for a statistic."""
 MASKS = "masks:"
 """The prefix of the kinds of requests by which sites agree on the masks of a sum, and remove them."""
-STATISTICS = "statistics"
-"""Key of a fact by which a real client reports that it supports these requests. Clients of version 0.3 don't."""
+COUNTS_ROWS = "counts rows"
+"""The fact by which a site with rules says that it does not know which rows belong to one person."""
 
 
 def is_query(kind: str) -> bool:

@@ -57,7 +57,7 @@ REASONS = {
     Reason.NO_ROWS: "it has no rows for them",
     Reason.UNAPPROVED: (
         "metrics and medians need its operator's approval. The site's log has the command `quorate federation approve`"
-        " for it; then `quorate federation repeat` gives them. A site of 0.7 has to be upgraded before it asks"
+        " for it; then `quorate federation repeat` gives them"
     ),
     Reason.NOISE: "statistics have no noise, and the recipe has differential privacy",
     Reason.EPSILON: "statistics have no noise, and its rules limit epsilon",
@@ -71,10 +71,7 @@ REASONS = {
         "an entry would rest on fewer people than its rules `min_cell` and `max_leverage` allow; if predictors almost"
         " determine the outcome, set `ridge = 1.0` in [program], and exclude extreme times or exposures with `rows`"
     ),
-    Reason.UNSCREENED: (
-        "sums may rest on fewer people than its rules `min_cell`, `min_pair` and `max_leverage` allow; rare categories"
-        " are merged only if the server and all sites have version 0.6"
-    ),
+    Reason.UNSCREENED: ("sums may rest on fewer people than its rules `min_cell`, `min_pair` and `max_leverage` allow"),
     Reason.NEGATIVE_COUNT: (
         "Poisson regression needs counts, but the outcome has a negative value in its whole table; give that column"
         " `{min = 0}` in `rows`"

@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import NoClientsLeft, Server
-from quorate.federated.statistics._versions import COUNTS_ROWS, WITH_SCREENING, WITH_VIEWS, read_version
+from quorate.federated.statistics import COUNTS_ROWS
 from quorate.federated.statistics.attempts import Attempts, Incomplete, Missing
 from quorate.federated.statistics.messages import REASONS, Format, Reason, Sums, hash_query
 from quorate.federated.statistics.stored_answers import load_answers, save_answers
@@ -31,10 +31,6 @@ _NAMED = 10  # clients in a note
 
 class StatisticsUnavailable(RunError):
     """A query can't be answered by all sites of the study, and waiting for them would not help."""
-
-
-class _OutdatedSites(StatisticsUnavailable):
-    """Some sites need an upgrade, so another attempt would fail in the same way."""
 
 
 class StatisticsRounds:
@@ -87,8 +83,6 @@ class StatisticsRounds:
         self.notes: list[str] = noted.get("notes", [])
         """Sentences on the clients that are left out, and on results that are missing."""
         self._is_fixed, self._has_begun = bool(noted), bool(noted)
-        self._screens: bool = noted.get("screens", False)
-        self._outdated = list[int]()
         self._asked: dict[str, set[str]] = {name: set() for name in self._formats}
         self._failure: RunError | None = None
         self._restored = self._committed = 0
@@ -113,22 +107,6 @@ class StatisticsRounds:
         self._committed += 1
         if self._committed > self._restored:
             self._server.commit(self._committed, loss, {"parameters": parameters}, (), metrics)
-
-    async def can_screen(self) -> bool:
-        """Wait for the study's sites, and return whether all of them answered a screening when the study began.
-
-        Raises:
-            StatisticsUnavailable: If a site screens as version 0.5 does.
-        """
-        if not (self._has_begun or self._sums.has_noise):
-            await self._gather_sites()
-        if self._screens and self._outdated:
-            sites = "; ".join(f"client {site}: version 0.5" for site in self._outdated[:_NAMED])
-            raise _OutdatedSites(
-                f"some sites have an earlier quorate, which checks small groups in another way: {sites}",
-                "upgrade all sites, and run the study again",
-            )
-        return self._screens
 
     async def run(self, procedure: Procedure[T]) -> T:
         """Run a procedure, and return its result.
@@ -184,29 +162,27 @@ class StatisticsRounds:
         until, ready = server.now() + self._patience, None
         while True:
             present = await self._attempts.find_present()
-            able = [client for client in present if read_version(server.facts(client))]
-            if len(able) >= self._least:
+            if len(present) >= self._least:
                 ready = server.now() + self._gathering if ready is None else ready
                 if server.now() >= ready or not set(range(server.size)).difference(present, server.gone()):
                     break
             elif server.now() >= until:
                 hint = "start the others, and `quorate resume` continues the run"
-                if len(able) >= max(self._sums.least, 1):  # a resumed run keeps its recipe
+                if len(present) >= max(self._sums.least, 1):  # a resumed run keeps its recipe
                     hint += "; or lower `cohort` in [program], and begin a new run"
-                problem = f"the study needs {self._least} sites, and has {len(able)} after {self._patience:g} seconds"
+                problem = (
+                    f"the study needs {self._least} sites, and has {len(present)} after {self._patience:g} seconds"
+                )
                 raise NoClientsLeft(problem, hint)
-            await server.arrivals(ready if ready is not None and len(able) >= self._least else until)
-        self.sites, self._has_begun = able, True
-        self._screens = all(read_version(server.facts(client)) >= WITH_SCREENING for client in able)
-        self._outdated = [client for client in able if read_version(server.facts(client)) < WITH_VIEWS]
-        counting_rows = sum(COUNTS_ROWS in server.facts(client) for client in able)
+            await server.arrivals(ready if ready is not None and len(present) >= self._least else until)
+        self.sites, self._has_begun = present, True
+        counting_rows = sum(COUNTS_ROWS in server.facts(client) for client in present)
         if counting_rows:
             self.notes.append(
-                f"At {counting_rows} of {len(able)} sites, limits such as `min_cell` count rows, not people. If a"
+                f"At {counting_rows} of {len(present)} sites, limits such as `min_cell` count rows, not people. If a"
                 " person can have several rows, name the column `person` in [plan] or in the sites' rules."
             )
         self._note_left_out(sorted(set(range(server.size)).difference(present)), "not connected")
-        self._note_left_out(sorted(set(present).difference(able)), "version 0.3 of quorate computes no statistics")
 
     async def _ask(self, format: Format, arguments: Mapping[str, tuple[Tensor]]) -> tuple[Tensor, dict[int, Tensor]]:
         """Repeat a query until all sites have answered it; return the sum, and each site's own values."""
@@ -271,10 +247,7 @@ class StatisticsRounds:
                 f"there are no pooled figures: a secure sum needs {self._sums.least} sites, and the statistics have"
                 f" {len(self.sites)}"
             )
-        self._server.note(
-            _SITES,
-            json.dumps({"sites": self.sites, "notes": self.notes, "screens": self._screens}),
-        )
+        self._server.note(_SITES, json.dumps({"sites": self.sites, "notes": self.notes}))
         self._is_fixed = True
 
     def _note_left_out(self, clients: Sequence[int], why: str) -> None:

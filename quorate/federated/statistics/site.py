@@ -94,8 +94,7 @@ class SiteStatistics:
         if kind not in self._formats:
             # The server receives no hint, so the remedy is part of the problem.
             raise RunError(
-                f"this client does not know `{kind[:100]}`: upgrade the server and all sites to the same version of"
-                " quorate, and use one recipe"
+                f"this client does not know `{kind[:100]}`: use one recipe for the server and all sites"
             )._declare_public()
         return self._formats[kind]
 

@@ -67,7 +67,7 @@ class FoldServer:
             return reply
         if self.fold.numbers.items() <= reply.numbers.items():
             return reply
-        why = f"it has not left out {self.fold.describe()}; its client needs a newer version of quorate"
+        why = f"it has not left out {self.fold.describe()}"
         self.server.refuse(reply, why)
         return ClientFailure(reply.client, reply.round, why)
 

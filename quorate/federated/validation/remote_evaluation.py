@@ -114,7 +114,7 @@ async def _collect_metrics(
             missing[reply.client] = (
                 f"it has measured its {_NAMES[not rises]}, not its {_NAMES[rises]}: compare its targets"
             )
-        elif rises and value < 0:  # of a client before 0.3 that has measured its loss
+        elif rises and value < 0:
             missing[reply.client] = f"its accuracy is {value:.4g}, which is impossible"
         else:
             values[reply.client] = value

@@ -11,16 +11,14 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from pydantic import (
     AwareDatetime,
     BaseModel,
     ConfigDict,
     Field,
-    SerializerFunctionWrapHandler,
     ValidationError,
-    model_serializer,
     model_validator,
 )
 
@@ -65,12 +63,6 @@ class RegisteredClient(_Entry):
         """The SHA-256 of all certificates that may be valid."""
         return (self.fingerprint,) if self.former is None else (self.fingerprint, self.former)
 
-    @model_serializer(mode="wrap")
-    def _without_default(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out the later keys if they are empty, so that earlier versions can read the file."""
-        later = ("predecessors", "former", "secret")
-        return {key: value for key, value in serialize(self).items() if key not in later or value}
-
 
 class _SharedSecret(RegisteredClient):
     """The entry of a secret that enrols clients; "revoked" means that it is withdrawn.
@@ -104,11 +96,6 @@ class Registry(_Entry):
     clients: tuple[RegisteredClient, ...] = ()
     operators: tuple[RegisteredClient, ...] = ()
     secrets: tuple[_SharedSecret, ...] = ()
-
-    @model_serializer(mode="wrap")
-    def _without_default(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out `secrets` if there are none, so that earlier versions can read the file."""
-        return {key: value for key, value in serialize(self).items() if key != "secrets" or value}
 
     @model_validator(mode="after")
     def _names_are_unique(self) -> Registry:

@@ -85,7 +85,7 @@ class Homomorphic:
     def follows_server(self) -> bool:
         """Whether a client switches to OpenFHE if its server uses it.
 
-        Servers of earlier releases use OpenFHE with this recipe.
+        A server does so with this recipe if it lacks SEAL, or if its run began with OpenFHE.
         """
         return self.library is None and self.python is None
 

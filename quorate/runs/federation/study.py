@@ -17,7 +17,7 @@ from quorate.federated import Server
 from quorate.federated.client import Client
 from quorate.federated.round_log import read_rounds
 from quorate.federated.statistics.messages import Sums
-from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
+from quorate.federated.statistics.rounds import StatisticsRounds
 from quorate.federated.validation.comparison import sample_clients
 from quorate.runs import run_folder
 from quorate.runs.federation._withheld_measures import align_with_test_metrics
@@ -67,7 +67,6 @@ async def conduct_study(
     """
     from quorate.federated.held_out import compare_with_own_models, evaluate_model
     from quorate.runs.validation.federation import FederatedFolds
-    from quorate.statistics import cohort
     from quorate.statistics._disclosure.screening.scope import Scope
     from quorate.statistics._omissions import list_omissions
     from quorate.statistics._screening.procedure import screen_and_describe
@@ -98,20 +97,12 @@ async def conduct_study(
 
     recoding = None
     if _describes_cohort(recipe, clients):
-        try:
-            can_screen = await rounds.can_screen()
-        except StatisticsUnavailable as error:
-            notes.append(f"the cohort is not described: {error.problem}; {error.hint}")
-        else:
-            what = "the cohort's description"
-            description = None
-            if not can_screen:
-                description = await attempt(what, cohort.describe(schema, recipe.study, clients.size))
-            elif screened := await attempt(what, screen_and_describe(Scope(schema, clients.size), recipe.study)):
-                screening, description = screened
-                recoding = screening.recoding
-                notes += screening.list_warnings(recipe.study)
-            found |= {} if description is None else description._asdict()
+        describing = screen_and_describe(Scope(schema, clients.size), recipe.study)
+        if screened := await attempt("the cohort's description", describing):
+            screening, description = screened
+            recoding = screening.recoding
+            notes += screening.list_warnings(recipe.study)
+            found |= description._asdict()
     folds = FederatedFolds(recipe, where, names)  # first, since the first query decides which sites take part
     of_folds = [await attempt("the validation", each) for each in folds.list_evaluations(schema, parameters)]
     if is_evaluated(recipe, clients, isinstance(server, FederationSimulator)):

@@ -58,9 +58,7 @@ def conduct_study(run: OpenRun) -> None:
         from quorate.statistics import cohort
 
         arguments = schema, recipe.study, len(sites)
-        found = run_locally(
-            cohort.describe(*arguments, _is_fine=True), cohort.build_statistics(*arguments), sites
-        )._asdict()
+        found = run_locally(cohort.describe(*arguments), cohort.build_statistics(*arguments), sites)._asdict()
     study = Study(
         sites=names,
         target=schema.target.name,

@@ -22,7 +22,6 @@ from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.listener import shared_port
 from quorate.federated import NoClientsLeft
-from quorate.federated.statistics.rounds import _OutdatedSites
 from quorate.network import background
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
@@ -352,7 +351,7 @@ class QueueServer:
             return _interruption_outcome(why)
         training.failures += 1
         may_pass = isinstance(error, RunError | OSError | sqlite3.OperationalError)
-        if may_pass and not isinstance(error, _OutdatedSites) and training.failures < _ATTEMPTS:
+        if may_pass and training.failures < _ATTEMPTS:
             return _Outcome("waiting", why, Problem(f"restarts: {why}"))
         repeat = self.queue.command("repeat", training.entry.name)
         return _failure_outcome(_describe_error(error, f"`{repeat}` runs it again"))

@@ -13,18 +13,14 @@ from quorate.statistics.results import Cohort, CohortRow
 from quorate.tasks.columns.settings import toml_key
 from quorate.tasks.records import Schema, Variable
 
-NOT_SCREENED = (
-    "A site has version 0.4, or the run began with it, so rare categories were not merged: coefficients may reveal"
-    " counts below `min_cell`. Upgrade all sites, and run the study again before you publish it."
-)
 NO_MEDIANS = (
     "Medians and quartiles are withheld. Each is one person's value, so a site with rules needs its operator's"
     " approval. Its log has the command `quorate federation approve` for it; then `quorate federation repeat` gives"
-    " them. A site of 0.7 has to be upgraded before it asks."
+    " them."
 )
 GROUPED_MEDIANS = (
-    "Medians and quartiles are approximate: sites of version 0.6 count the values of groups of people. For exact ones,"
-    " upgrade all sites, and run the study again."
+    "Medians and quartiles are approximate: the study began with sites of version 0.6, which counted the values of"
+    " groups of people. For exact ones, run the study again."
 )
 
 

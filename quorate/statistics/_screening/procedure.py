@@ -38,7 +38,7 @@ class Screening:
     Args:
         recoding: The recoding that has passed; None if the study is not screened.
         warnings: Sentences on the predictors that were changed, and on results that are left out.
-        has_old_sites: Whether a site has rules of version 0.6, or had them when the study began.
+        has_old_sites: Whether the study's stored answers are of a site that had rules of version 0.6.
     """
 
     scope: Scope
@@ -67,20 +67,17 @@ class Screening:
             found.append(notes.GROUPED_MEDIANS)
         return found
 
-    def describe_cohort(
-        self, settings: StudySettings, test: str = "", is_fine: bool = False
-    ) -> Procedure[cohort.Description]:
+    def describe_cohort(self, settings: StudySettings, test: str = "") -> Procedure[cohort.Description]:
         """Describe the recoded rows, as `quorate.statistics.cohort.describe` does."""
         schema = self.scope.schema
         if self.recoding is None:
-            return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test, _is_fine=is_fine))
+            return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test))
         describing = cohort.describe(
             schema,
             self.tighten(settings),
             self.scope.sites,
             has_rules=self.recoding.has_rules,
             _test=test,
-            _is_fine=is_fine,
         )
         found = yield from self.run(describing)
         return notes.relabel_description(found, schema, settings, self.recoding, self.list_warnings(settings))
@@ -151,7 +148,7 @@ def screen(scope: Scope, min_cell: int, has_medians: bool = False) -> Procedure[
 def screen_and_describe(scope: Scope, settings: StudySettings) -> Procedure[tuple[Screening, cohort.Description]]:
     """Describe the cohort of a study that has no regression."""
     screening = yield from screen(scope, settings.min_cell)
-    description = yield from screening.describe_cohort(settings, is_fine=True)
+    description = yield from screening.describe_cohort(settings)
     return screening, description
 
 

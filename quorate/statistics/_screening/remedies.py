@@ -32,7 +32,7 @@ class Remedies:
     same columns merge alike.
 
     Args:
-        has_old_sites: Whether a site has rules of version 0.6, whose operator can't approve true values.
+        has_old_sites: Whether the study began with a site of version 0.6, and so can't switch to true values.
     """
 
     def __init__(self, scope: Scope, recoding: Recoding, has_old_sites: bool = False) -> None:
@@ -190,9 +190,9 @@ class Remedies:
             return
         if needs_true_values:
             raise DataError(
-                "a person has an extreme or unusually precise value, and a site has version 0.6, or had it when the"
-                " study began. That version would limit or round the value, which falsifies the coefficients",
-                "upgrade all sites, and run the study again; or exclude such values with `rows`",
+                "a person has an extreme or unusually precise value, and the study began with a site of version 0.6."
+                " That version would limit or round the value, which falsifies the coefficients",
+                "run the study again; or exclude such values with `rows`",
             )
         is_finer = np.asarray(failed["decimals"].reshape(-1, DECIMALS).any(axis=1))
         remedy = "a study with the program `regression` asks the sites' operators for its true values"

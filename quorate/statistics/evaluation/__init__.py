@@ -95,8 +95,8 @@ def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[tuple[Findi
     or a site lacks an approval, the first totals are discarded, and no further ones are asked for.
 
     Returns:
-        The findings, and the size of the groups at each site that has grouped its rows. One such answer counts, since
-        a site may be upgraded between two queries.
+        The findings, and the size of the groups at each site that has grouped its rows. Only the stored answers of a
+        resumed study can be of this kind, and one of them is enough.
     """
     note = ""
     group_sizes = dict[int, int]()

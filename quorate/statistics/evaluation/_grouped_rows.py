@@ -1,4 +1,4 @@
-"""Labels the metrics to which sites of version 0.6 have contributed, since these evaluate groups instead of rows."""
+"""Labels the metrics that rest on stored answers of sites of version 0.6, which evaluated groups instead of rows."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def label_grouped_rows(
     method = f"{validation.method} {change}"
     if has_groups and outcome != "survival":
         method += " These sites replaced people by equally large clusters of similar rows, which widens intervals."
-    warning = f"{change} For the metrics of the true rows, upgrade these sites, and run it again."
+    warning = f"{change} For the metrics of the true rows, run it again."
     update = {
         "pooled": _label(validation.pooled, size),
         "by_site": by_site,

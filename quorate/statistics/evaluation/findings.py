@@ -30,8 +30,7 @@ SUBJECTS = {
 _UNAPPROVED = "no metrics: its operator has not approved true values"
 _NEEDS_APPROVAL = (
     "no pooled metrics: a site with rules evaluates its true rows only with its operator's approval. The site's log has"
-    " the command `quorate federation approve` for it; then `quorate federation repeat` gives the metrics. A site of an"
-    " earlier release has to be upgraded before it asks"
+    " the command `quorate federation approve` for it; then `quorate federation repeat` gives the metrics"
 )
 
 

@@ -39,8 +39,7 @@ def _with_groups(design: Design) -> Design:
 def needs_robust_errors(fit: Fit) -> bool:
     """Return whether a fit gets robust standard errors even if everybody has one row.
 
-    Within a plan, overdispersed counts get them by default. Such a study can't name a `group`, and sites before
-    version 0.8 refuse the setting `robust`.
+    Within a plan, overdispersed counts get them by default. Such a study can't name a `group`.
     """
     design = fit.model.problem.design
     if design.settings.robust is not None:

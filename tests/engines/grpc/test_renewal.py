@@ -129,17 +129,6 @@ async def test_where_the_authority_s_key_is_elsewhere_the_client_is_told_what_to
 
 
 @in_a_loop
-async def test_a_server_of_an_earlier_version_is_named(folder, monkeypatch):
-    monkeypatch.setattr(renewal, "METHOD", "Unknown")
-    log = []
-    async with served(folder) as client:
-        monkeypatch.setattr(renewal, "METHOD", "Renew")
-        async with kept_valid(client, log):
-            await until(lambda: log)
-    assert "can't be renewed by the server: its version of quorate is older than 0.3" in log[0]
-
-
-@in_a_loop
 async def test_running_client_loads_a_renewed_certificate_from_disk(folder, monkeypatch):
     monkeypatch.setattr(renewal, "_INTERVAL", 0.01)
     client = ClientIdentity.load(folder / "invitations" / "north.json")

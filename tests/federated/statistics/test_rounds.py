@@ -12,8 +12,6 @@ import torch
 from quorate.core.errors import RunError
 from quorate.federated import NoClientsLeft, Request
 from quorate.federated.client import ClientTask
-from quorate.federated.participants import CONNECTIONS
-from quorate.federated.statistics import STATISTICS
 from quorate.federated.statistics.messages import Format
 from quorate.federated.statistics.rounds import StatisticsUnavailable
 from tests.federated.statistics.world import Parts, World, part_of
@@ -85,25 +83,15 @@ def test_a_server_from_a_backup_finds_round_numbers_that_sites_have_not_used():
     assert total(world.study(1.0)[0][0]) == exact(range(4))
 
 
-def test_an_optional_study_leaves_out_who_is_absent_old_or_without_rows():
-    world = World(6, statistic=Parts(empty=(1,)))
+def test_an_optional_study_leaves_out_who_is_absent_or_without_rows():
+    world = World(5, statistic=Parts(empty=(1,)))
     world.away = {4}
-    world.facts = lambda client: {CONNECTIONS: 1.0} | ({} if client == 5 else {STATISTICS: 1.0})
     (answers,), rounds = world.study(1.0, optional=True)
     assert (total(answers), list(answers.by_site)) == (exact([0, 2, 3]), [0, 2, 3])
     assert [note.removeprefix("the statistics leave out client ") for note in rounds.notes] == [
         "4: not connected",
-        "5: version 0.3 of quorate computes no statistics",
         "1: it has no rows for them",
     ]
-
-
-def test_screening_names_each_site_of_0_5():
-    world = World(4)
-    world.facts = lambda client: {CONNECTIONS: 1.0, STATISTICS: 3.0 + client % 2}
-    _, rounds = world.study(1.0)
-    with pytest.raises(StatisticsUnavailable, match=r"client 0: version 0\.5; client 2: version 0\.5"):
-        rounds.can_screen().send(None)
 
 
 def test_too_few_sites_for_a_secure_sum_send_only_their_own_numbers():

@@ -97,7 +97,7 @@ def test_ranks_without_rounds_follow_the_rules_of_the_servers_run(tmp_path):
 
     async def main():
         async with relay_lab(tmp_path, replace(recipe, run_rules=RULES_OF_0_9), create_identities(tmp_path, 2)) as it:
-            await asyncio.gather(it.join(0, recipe), it.join(1, recipe), it.server)
+            await asyncio.gather(it.join(0, recipe), it.join(1, recipe), it.running)
             return it.log
 
     assert run(main).count(RELOADING) == 2

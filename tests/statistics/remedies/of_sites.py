@@ -5,16 +5,13 @@ from dataclasses import replace
 import numpy as np
 
 from quorate.core.errors import RunError
-from quorate.engines.federated_simulator.simulator import FederationSimulator
-from quorate.federated.statistics import STATISTICS
 from quorate.federated.statistics.attempts import Attempts
 from quorate.federated.statistics.site import SiteStatistics
 from quorate.statistics._disclosure.answers import metric_reports
 from quorate.statistics._disclosure.screening import queries
-from quorate.statistics._disclosure.screening.recoding import Recoding
 from quorate.statistics.regression.site_sums import Moments
 from quorate.tasks.records import Variable
-from tests.statistics.remedies.goals import estimates, has_summary, has_test, lacks_warning
+from tests.statistics.remedies.goals import estimates, has_summary, lacks_warning
 from tests.statistics.remedies.trials import ROWS, TRAINING, Remedy, overwrite, regress
 
 LINEAR = regress("cost ~ age")
@@ -30,27 +27,12 @@ def list_remedies():
     yield from _list_of_own_records()
 
 
-def _report_version(value):
-    """Return the fault of a simulated site that reports an earlier value of the fact `STATISTICS`."""
-
-    def imitate(patch):
-        patch.setattr(FederationSimulator, "facts", lambda self, site: {STATISTICS: value} if site == LAST else {})
-
-    return imitate
-
-
 def _imitate_rules_of_0_6(patch):
-    """Let sites say that no operator can approve true values, and that their metrics are not of true rows."""
+    """Let sites give the answers that 0.6 has stored: no true values can be approved, and metrics are of groups."""
     encode = metric_reports._encode_limits
     patch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)
     patch.setattr(metric_reports, "needs_approval", lambda limits: False)
     patch.setattr(metric_reports, "_encode_limits", lambda *arguments: encode(*arguments) - [0, 0.5])
-
-
-def _imitate_server_of_0_6(patch):
-    """Let the server ask for the last column to be rounded to whole numbers."""
-    encode = Recoding.encode
-    patch.setattr(Recoding, "encode", lambda self: np.append(encode(self)[:-1], 0.0))
 
 
 def _imitate_unknown_queries(patch):
@@ -59,28 +41,18 @@ def _imitate_unknown_queries(patch):
 
 
 def _list_of_old_sites():
-    yield Remedy("rounds: upgrade all sites", LINEAR.change(fault=_report_version(3.0)), LINEAR, estimates())
-    of_0_4 = _report_version(1.0)
-    yield Remedy("_details: Upgrade all sites", COX.change(fault=of_0_4), COX, has_test("proportional hazards"))
-    rare = regress("cost ~ age + ward", rows=overwrite(ROWS, [0, 1, 2], ward="d"))
-    yield Remedy("notes: Upgrade all sites", rare.change(fault=of_0_4), rare, _hides_rare_ward)
-    yield Remedy("site: upgrade the server", LINEAR.change(fault=_imitate_unknown_queries), LINEAR, estimates())
+    yield Remedy("site: use one recipe", LINEAR.change(fault=_imitate_unknown_queries), LINEAR, estimates())
 
     ruled = LINEAR.change(rules={})
-    yield Remedy("recoding: upgrade it", ruled.change(fault=_imitate_server_of_0_6), ruled, estimates())
     medians = ruled.change(study={"medians": True})
-    yield Remedy("notes: upgrade all sites", medians.change(fault=_imitate_rules_of_0_6), medians, _has_exact_medians)
+    yield Remedy("notes: run the study again", medians.change(fault=_imitate_rules_of_0_6), medians, _has_exact_medians)
     planned = ruled.plan()
-    yield Remedy("_grouped_rows: upgrade these", ruled.change(fault=_imitate_rules_of_0_6), planned, _has_exact_error)
+    yield Remedy("_grouped_rows: run it again", ruled.change(fault=_imitate_rules_of_0_6), planned, _has_exact_error)
     far = ruled.change(rows=overwrite(ROWS, [0], age=130), program={"robust": True})
     goal = estimates(is_robust=True)
     old = far.change(fault=_imitate_rules_of_0_6)
-    yield Remedy("remedies: upgrade all sites", old, far, goal)
+    yield Remedy("remedies: run the study again", old, far, goal)
     yield Remedy("remedies: exclude such values", old, old.change(task={"rows": {"age": {"max": 100}}}), goal)
-
-
-def _hides_rare_ward(trial, study):
-    return all(each.term != "ward[d]" or each.estimate is None for each in study.regression.coefficients)
 
 
 def _has_exact_medians(trial, study):

@@ -53,13 +53,12 @@ def test_a_run_has_one_recoding(wards):
 
 
 @pytest.mark.integration
-def test_without_a_screening_the_sites_own_rows_must_pass(wards):
-    assert judge(wards, "regression.moments") == Reason.UNSCREENED
+def test_without_a_screening_a_site_with_rules_sends_no_sums():
     ordinary = Wards()
     ordinary.age = ordinary.age.clip(40, 80)
     ordinary.dose = ordinary.dose.clip(3, 7)
     ordinary.screen()
-    assert judge(ordinary, "regression.moments") is None
+    assert judge(ordinary, "regression.moments") == Reason.UNSCREENED
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from sklearn.linear_model import LogisticRegression
 
-from quorate.core.errors import DataError, Forbidden, RecipeError
+from quorate.core.errors import DataError, RecipeError
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 from quorate.statistics import Answers, Disclosure, cohort
@@ -159,14 +159,14 @@ def test_table_without_a_regression_withholds_the_column():
 
 
 @pytest.mark.integration
-def test_sites_of_0_6_take_part_unless_true_values_are_needed(monkeypatch):
+def test_a_study_that_began_with_sites_of_0_6_continues_unless_true_values_are_needed(monkeypatch):
     monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)
     assert not make_wards().screen().warnings
-    with pytest.raises(DataError, match="upgrade all sites"):
+    with pytest.raises(DataError, match="run the study again"):
         make_wards(97).screen()
 
 
-def test_sites_of_0_6_are_not_asked_for_true_values_because_of_medians(monkeypatch):
+def test_a_study_that_began_with_sites_of_0_6_asks_for_no_true_values_because_of_medians(monkeypatch):
     monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)
     screening = make_wards().screen(medians=True)
     assert screening.has_old_sites
@@ -176,13 +176,6 @@ def test_sites_of_0_6_are_not_asked_for_true_values_because_of_medians(monkeypat
 def test_approved_sites_pass_their_extreme_values_although_the_server_cannot_ask_for_them(monkeypatch):
     monkeypatch.setattr(queries, "HAS_APPROVED", queries.RULES_OF_0_6)
     assert not make_wards(97).screen(replace(RULES, _has_true_values=True)).warnings
-
-
-def test_site_refuses_to_round_for_a_server_of_0_6():
-    numbers = Recoding.begin(SCHEMA, RULES).encode()
-    numbers[-1] = 0
-    with pytest.raises(Forbidden, match="upgrade"):
-        Recoding.decode(SCHEMA, numbers)
 
 
 @pytest.mark.parametrize("change", ["Each site limits `age` to the highest value", "`age` is rounded to steps of 0.1"])

@@ -21,7 +21,7 @@ from quorate.tasks.records import Floats
 if TYPE_CHECKING:
     from quorate.statistics.evaluation.predictions import Outcome, Rows
 
-_TRUE_ROWS = 0.5  # flags in the fraction of `min_people`, which servers before 0.7 drop
+_TRUE_ROWS = 0.5  # flags in the fraction of `min_people`
 _SEEN_ROWS = 0.25
 _CONFUSION = ("true_positives", "false_negatives", "false_positives", "true_negatives")
 COUNTS = ("rows", "event_rows", "people", "events", "non_events", "correct", "wrong", *_CONFUSION)
@@ -207,7 +207,7 @@ def lacks_approval(own: Arrays) -> bool:
 
 
 def read_group_size(own: Arrays) -> int:
-    """Return the number of people in the groups that a site of 0.6 has evaluated; 1 for the answer of another site."""
+    """Return the number of people in the groups of a stored answer of version 0.6; 1 for any other answer."""
     if not _lacks_true_rows(own) or lacks_approval(own):
         return 1
     return find_group_size(find_strictest_limits(own))
@@ -250,7 +250,7 @@ def decode_estimate(numbers: Floats) -> Estimate | None:
 def _encode_limits(limits: Disclosure, is_seen: bool = False) -> Floats:
     """Return the disclosure limits as the float64 array `[min_cell, min_people]`.
 
-    A site with rules adds `1 / (1 + min_sites)` to `min_cell`. Servers of 0.4 expect this shape, and drop the fraction.
+    A site with rules adds `1 / (1 + min_sites)` to `min_cell`. Stored answers have this shape, too.
     """
     fraction = 1 / (1 + max(limits.min_sites, 1)) if limits.has_rules else 0.0
     flags = _TRUE_ROWS * (limits.has_rules and not needs_approval(limits)) + _SEEN_ROWS * is_seen

@@ -152,7 +152,7 @@ class _Census:
     def _waive_if_approved(self, counts: Counts) -> Counts:
         """Return the part of tests of extreme values, none of which a site requires if its operator has approved them.
 
-        A study with a server or other sites of 0.6 can't switch to true values, and would otherwise fail.
+        A resumed study that began with sites of 0.6 can't switch to true values, and would otherwise fail.
         """
         if self._scope.design is None or not self._site.disclosure._has_true_values:
             return counts

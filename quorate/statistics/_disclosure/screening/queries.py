@@ -26,7 +26,10 @@ MAX_ATTEMPTS = 30
 """The number of recodings that sites test in one run."""
 
 RULES_OF_0_6, MAY_APPROVE, HAS_APPROVED = 1, 2, 3
-"""How a site with rules stands on true values: the first number of its `Limits`, which is 0 without rules."""
+"""How a site with rules stands on true values: the first number of its `Limits`, which is 0 without rules.
+
+`RULES_OF_0_6` occurs only in the stored answers of a resumed study.
+"""
 
 OFFER_BYTES = 128
 ENVELOPE_BYTES = 176

@@ -8,7 +8,6 @@ from dataclasses import astuple, dataclass, fields, replace
 
 import numpy as np
 
-from quorate.core.errors import Forbidden
 from quorate.statistics import Arrays, Disclosure, Site
 from quorate.tasks._disclosure.people.leverage import WHOLE
 from quorate.tasks.records import Floats, Records, Schema
@@ -112,14 +111,11 @@ class Recoding:
 
     @staticmethod
     def decode(schema: Schema, numbers: Floats) -> Recoding:
-        """Return the recoding of a query; raise `Forbidden` if it asks to change values."""
+        """Return the recoding of a query."""
         remaining = iter(numbers.clip(0, _LARGEST).astype(np.int64).tolist())
         has_rules, *flags = (bool(next(remaining)) for _ in _FLAGS)
         min_cell, min_sites, min_pair = (max(1, next(remaining)) for _ in _LIMITS)
         levels = [tuple(min(next(remaining), count - 1) for _ in range(count)) for count in count_levels(schema)]
-        ends, decimals = _list_padding(len(levels))
-        if tuple(remaining) != (*ends, *decimals):
-            raise Forbidden("the server asks to limit or round values, as version 0.6 did: upgrade it")
         flags.append(asks_for_true_values({"recoding": numbers}))
         return Recoding(tuple(levels), has_rules, min_cell, min_sites, min_pair, *flags)
 
@@ -168,7 +164,7 @@ def asks_for_true_values(arguments: Arrays) -> bool:
 
 
 def _list_padding(predictors: int) -> tuple[tuple[bool, ...], tuple[int, ...]]:
-    """Return how version 0.6 says that nothing is limited or rounded, which its sites and stored answers expect."""
+    """Return constants that no site reads. Stored answers and recodings are found by digests that include them."""
     return (False,) * (2 * predictors + 1), (DECIMALS,) * (predictors + 2)
 
 

@@ -46,10 +46,7 @@ def add_screening(scope: Scope, of_model: Sequence[Statistic], of_cohort: Sequen
 
 @dataclass(frozen=True)
 class Unscreened(Wrapper):
-    """A statistic as a server asks for it if it, or one of the sites, has version 0.4.
-
-    A site with rules then sends sums by term only if its own rows pass all tests.
-    """
+    """A statistic of a study that needs no screening. A site with rules sends no sums by term for it."""
 
     scope: Scope
     part: Part
@@ -86,25 +83,8 @@ class Unscreened(Wrapper):
         return round_left_out(site)
 
     def _find_passed_rows(self, site: Site, arguments: Arrays) -> RecodedSite | None:
-        """Return the site's rows if they pass all tests without the help of other sites; otherwise None."""
-        schema = self.scope.schema
-        rows = self.scope.select_complete(site.train)
-        if not len(rows) or (self.part == "counts" and len(rows) < len(site.train) + len(site.test)):
-            return None
-        recoding = replace(Recoding.begin(schema, site.disclosure), has_outcome_columns=self.part == "counts")
-        for index, variable in enumerate(schema.predictors):
-            unlisted = len(variable.categories)
-            may_be_empty = range(unlisted + 1) if site.disclosure.min_sites == 1 else [unlisted]
-            for level in may_be_empty if variable.categories else ():
-                if level not in rows.values[:, index]:
-                    recoding = recoding.merge(index, level, int(rows.values[0, index]))
-        recoded = recoding.apply(schema, site)
-        for stage in (CELLS, COMBINATIONS):
-            for name, own in count_for_tests(self.scope, recoded, stage).items():
-                least = 1 if name.endswith("_sites") else own.least  # each of the other sites checks itself
-                if (own.is_required & (own.counts < least)).any():
-                    return None
-        return recoded
+        """Return the site's rows if they have passed the screening; otherwise None."""
+        return None
 
 
 class Screened(Unscreened):
