@@ -23,10 +23,12 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 OLD, TODAY = "0.9", "today"
 PATIENCE = 400  # seconds, only against a process that hangs
 PORTS = "--identity net --address 127.0.0.1:0 --control 127.0.0.1:0"
+SERVE = "recipe.toml --out run --data ."
 JOIN = "join north.json recipe.toml --data ."
 ATTEND = "attend north.json --data . --rules rules.toml"
 REMEDY = "install the server's version on all machines, and repeat the same command"
 TABLE = {"name": "table", "file": "stays.csv", "target": "died"}
+DIGITS = {"name": "digits"}
 RECIPE = {
     "workers": 1,
     "task": TABLE,
@@ -101,7 +103,9 @@ class Federation:
         shown = " ".join(self.read_log("north").split())
         old, new = r"0\.9[^(]* \(protocol 1\)", rf"{re.escape(VERSION)} \(protocol \d+\)"
         own, of_server = (old, new) if release == OLD else (new, old)
-        assert re.search(f"it runs quorate {own}, but the server runs quorate {of_server}: {REMEDY}", shown)
+        both = f"it runs quorate {own}, but the server runs quorate {of_server}: {REMEDY}"
+        worded_by_0_9 = r"its protocol has version \d+, not 1: install the server's version"
+        assert re.search(both if release == OLD else f"{both}|{worded_by_0_9}", shown)
         assert "Traceback" not in shown
         assert "retry" not in shown
 
@@ -114,10 +118,10 @@ def federation(tmp_path):
     found.stop("server")
 
 
-@pytest.mark.parametrize("task", [TABLE, {"name": "digits"}], ids=["before agreeing on columns", "before training"])
+@pytest.mark.parametrize("task", [TABLE, DIGITS], ids=["before agreeing on columns", "before training"])
 def test_a_client_of_0_9_is_refused_and_takes_part_after_its_upgrade(federation, task):
     federation.write_recipe(RECIPE | {"task": task})
-    federation.serve(TODAY, "recipe.toml --out run --data .")
+    federation.serve(TODAY, SERVE)
     federation.assert_refused(OLD, JOIN)
     federation.wait_for("server", f"`north` was rejected: .*{REMEDY}")
 
@@ -126,15 +130,23 @@ def test_a_client_of_0_9_is_refused_and_takes_part_after_its_upgrade(federation,
     assert run_folder.read(federation.folder / "run")["status"] == "finished"
 
 
-def test_a_client_of_today_ends_at_a_server_of_0_9(federation):
-    federation.serve(OLD, "recipe.toml --out run --data .")
+@pytest.mark.parametrize("task", [TABLE, DIGITS], ids=["before agreeing on columns", "before training"])
+def test_a_client_of_today_ends_at_a_server_of_0_9_and_takes_part_after_its_upgrade(federation, task):
+    federation.write_recipe(RECIPE | {"task": task})
+    federation.serve(OLD, SERVE)
     federation.assert_refused(TODAY, JOIN)
+
+    federation.serve(TODAY, SERVE)
+    federation.start("north", TODAY, JOIN)
+    assert (federation.finish("north"), federation.finish("server")) == (0, 0)
+    assert "rejected" not in federation.read_log("server")
 
 
 def test_a_site_keeps_its_home_while_only_it_or_only_its_server_is_upgraded(federation):
     def read_home():
         home = federation.folder / "north-home"
-        files = [each for each in home.rglob("*") if each.is_file() and each.name not in ("events.jsonl", "alive")]
+        changing = ("events.jsonl", "alive", "site.json")  # the last has the port, which each server here picks anew
+        files = [each for each in home.rglob("*") if each.is_file() and each.name not in changing]
         return {each.relative_to(home): each.read_bytes() for each in files}
 
     queue = Queue(federation.folder / "queue")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from quorate.engines.flower.messages import read_rules
 from quorate.runs.flower import apps
 from quorate.runs.recipe.recipe import Recipe
 
@@ -72,7 +74,7 @@ class Grid:
     def _answer(self, id: str, message: Any) -> Any:
         client, recipe = self._nodes[message.metadata.dst_node_id]
         node = {"partition-id": client, "num-partitions": self._recipe.workers, "home": str(self._homes)}
-        one = apps.build_flower_client(recipe, node)
+        one = apps.build_flower_client(replace(recipe, run_rules=read_rules(message.content)), node)
         if message.metadata.message_type == "query":
             content = one.identify(message.content)
         else:

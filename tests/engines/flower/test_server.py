@@ -9,6 +9,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from quorate.core._release_rules import RULES_OF_0_9
+from quorate.engines.flower.client import FlowerClient
+
 pytest.importorskip("flwr", reason="needs `pip install -e '.[flower]'`, in an environment of its own")
 
 from flwr.app import ConfigRecord, Message, RecordDict
@@ -316,3 +319,23 @@ def test_flower_gets_no_exception_of_a_protected_client_that_fails_to_load(tmp_p
         apps.client_app(tmp_path / "r.toml")(message, context)
     assert ("Erika Muster" in "".join(traceback.format_exception(caught.value))) != is_protected
     assert ("Erika Muster" in capsys.readouterr().err) == is_protected
+
+
+def test_a_node_loads_its_task_by_the_rules_that_the_server_states(tmp_path, monkeypatch):
+    (tmp_path / "r.toml").write_text(RECIPE)
+    monkeypatch.setattr(FlowerClient, "identify", lambda self, content: seen.append(self.runtime.rules) or content)
+    seen = []
+    content = to_record(IdentityRequest(protocol=PROTOCOL), rules=RULES_OF_0_9)
+    context = SimpleNamespace(node_config={"partition-id": 0, "home": str(tmp_path)})
+    apps.client_app(tmp_path / "r.toml")(Message(content, dst_node_id=1, message_type="query"), context)
+    assert seen == [RULES_OF_0_9]
+
+
+def test_a_node_of_0_9_is_rejected_with_both_versions(tmp_path, monkeypatch):
+    header = json.dumps({"protocol": 1, "number": 0, "configuration": {"quorate": "0" * 64}, "facts": {}})
+    reply = RecordDict({"quorate": ConfigRecord({"kind": "present", "header": header})})
+    monkeypatch.setattr(FlowerClient, "identify", lambda self, content: reply)
+    chosen, log = recipe(patience="patience = 0.5", gathering="gathering = 0.1"), []
+    with pytest.raises(RunError):
+        served(tmp_path / "run", Grid(chosen, tmp_path), chosen, log.append)
+    assert any("is rejected: it runs quorate 0.9 or earlier (protocol 1), but the server runs" in each for each in log)

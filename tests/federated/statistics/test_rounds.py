@@ -158,7 +158,7 @@ def test_invalid_replies_are_not_used(change, text):
 def test_a_client_of_a_program_without_training_refuses_what_its_recipe_lacks(kind):
     clients = replace(World().clients, program={})
     vars(clients)["statistics"] = World().clients.statistics
-    with pytest.raises(RunError, match=r"the server (sends|asks)|upgrade the server"):
+    with pytest.raises(RunError, match=r"the server (sends|asks)|use one recipe"):
         clients(ClientTask(0, {}, Request(0, {}, {}, kind), torch.arange(9)))
 
 

@@ -81,12 +81,6 @@ def test_a_name_is_that_of_one_client_or_secret(net):
         provisioning.invite(net, "fleet", net.parent / "other.json")
 
 
-def test_a_federation_without_secrets_is_written_as_earlier_releases_read_it(tmp_path):
-    provisioning.init(tmp_path / "net", "test", ["127.0.0.1"])
-    provisioning.invite(tmp_path / "net", "anna", tmp_path / "anna.json")
-    assert "secret" not in (tmp_path / "net" / client_registry.FILE).read_text()
-
-
 def test_a_displaced_member_gets_one_place_again_and_each_place_counts_its_predecessors(net):
     displaced, *_ = (enrol(net, absent=[1]) for _ in range(3))
     assert restore_member(net, displaced.certificate, [1]) == displaced

@@ -10,11 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from quorate.core._release_rules import RULES_OF_0_9
 from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.federated.round_log import read_rounds
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.privacy.secure_aggregation._vaults import identity
+from quorate.runs.federation._run_rules import RELOADING
 from quorate.runs.federation.auditor import AuditedClient, read_clients, run_auditor
 from quorate.runs.federation.auditor_keys import load_auditor_key
 from quorate.runs.federation.client import run_client
@@ -122,6 +124,24 @@ def test_auditors_with_copies_of_tables_exclude_a_client_that_trains_on_other_da
     assert [line["accepted"] for line in read_rounds(tmp_path / "run")] == [[0, 1, 2]] * 2
     assert any("client 3: not confirmed: its update has a relative error" in line for line in federation.log)
     assert not any("relative error" in line for line in (*log, (tmp_path / "run" / "rounds.jsonl").read_text()))
+
+
+@pytest.mark.slow
+def test_an_auditor_follows_the_rules_of_the_servers_run(tmp_path):
+    federation = Federation(tmp_path)
+    recipe = federation.make_recipe()
+
+    async def main():
+        stored = replace(recipe, run_rules=RULES_OF_0_9)
+        async with lab(tmp_path, stored, federation.identities, data=tmp_path / "test") as at:
+            auditing = federation.audit(at, 4, recipe)
+            while "auditor `c4` is connected" not in at.log:
+                assert not auditing.done()
+                await asyncio.sleep(0.02)
+            auditing.cancel()
+
+    run(main)
+    assert RELOADING in federation.log
 
 
 @pytest.mark.slow
