@@ -25,7 +25,7 @@ def test_curves_and_the_log_rank_test_equal_statsmodels_where_times_lie_on_the_g
         assert [each.lower for each in found] == pytest.approx(np.exp(-np.exp(np.log(-np.log(survival)) + width)))
         assert [each.upper for each in found] == pytest.approx(np.exp(-np.exp(np.log(-np.log(survival)) - width)))
         assert curve.at_risk == tuple((time[chosen] > each).sum() for each in curve.times)
-    chi_square, p_value = survdiff(time, died, arm)
+    chi_square, p_value = survdiff(time, died, arm, strata=np.arange(300) % 3)  # the sites
     assert (
         f"chi-square {chi_square:.2f} (1 df), p {'< 0.001' if p_value < 0.001 else f'= {p_value:.2g}'}."
         in curves[0].note

@@ -89,7 +89,7 @@ def server_app(recipe: Path) -> Any:
                 "--run-config 'out=\"/srv/runs/first\"'",
             )
         with use_trackers(os.environ.get(VARIABLE)):
-            result = serve(out, load(recipe), grid, _data_folder(context.run_config))
+            result = serve(out, load(recipe, is_stored=True), grid, _data_folder(context.run_config))
         log_to_stderr(f"test loss {result['loss']}, accuracy {result['accuracy']}; run: {out}")
 
     return app
@@ -107,12 +107,12 @@ def client_app(recipe: Path) -> Any:
     @app.query()  # type: ignore[untyped-decorator]
     def identify(message: Any, context: Any) -> Any:
         """Answer the server's Flower query with the identification of this node's client."""
-        return _reply(load(recipe), FlowerClient.identify, message, context)
+        return _reply(load(recipe, is_stored=True), FlowerClient.identify, message, context)
 
     @app.train()  # type: ignore[untyped-decorator]
     def handle(message: Any, context: Any) -> Any:
         """Pass a Flower training message to this node's Quorate client, and return the reply."""
-        return _reply(load(recipe), FlowerClient.handle, message, context)
+        return _reply(load(recipe, is_stored=True), FlowerClient.handle, message, context)
 
     return app
 

@@ -275,7 +275,8 @@ def test_a_node_that_reads_tables_like_version_0_3_is_rejected(tmp_path, monkeyp
     grid.add(7, 0, resolve(whole | {"task": task | {"preprocessing": "0.3"}}, "old", tmp_path))
     said = []
     apps.serve(tmp_path / "run", chosen, grid, tmp_path, said.append, poll=0.01)
-    assert any(each.startswith("node 7 is rejected: it reads cells such as `None`") for each in said)
+    refusal = "node 7 is rejected: its recipe differs from the server's in `task.preprocessing`"
+    assert any(each.startswith(refusal) for each in said)
     assert "node 100 is client 0" in said
 
 
