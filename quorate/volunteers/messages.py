@@ -24,7 +24,7 @@ Pem = Annotated[str, Field(max_length=4000)]
 
 
 class Sent(BaseModel):
-    """The base class of enrolment messages; unknown keys from later versions are ignored."""
+    """The base class of enrolment messages; unknown keys are ignored, so that another protocol can be named."""
 
     model_config = ConfigDict(extra="ignore", frozen=True, strict=True)
 

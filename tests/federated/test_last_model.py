@@ -6,6 +6,7 @@ import pytest
 from safetensors.torch import load_file
 
 from quorate.federated import _scoring
+from quorate.federated.statistics.attempts import Incomplete, Missing
 from quorate.runs import run_folder
 from tests.runs.federation.given_model import SECURE, run_simulated
 
@@ -42,8 +43,11 @@ def test_the_last_model_is_the_result_only_if_it_is_better(tmp_path, lr, expecte
     assert last["last_clients_loss"] == pytest.approx((6 * lr - 3) ** 2, abs=1e-3)
 
 
-def test_clients_of_an_earlier_version_cause_a_warning(tmp_path, monkeypatch):
-    monkeypatch.setattr(_scoring, "read_version", lambda facts: 2.0)
+def test_clients_that_cannot_score_the_last_model_cause_a_warning(tmp_path, monkeypatch):
+    async def fail(self, format, arguments, sites, *others):
+        raise Incomplete(dict.fromkeys(sites, Missing("error", "its disk is full")))
+
+    monkeypatch.setattr(_scoring._MarkedAttempts, "run", fail)
     where, weight = train(tmp_path, 0.1)
     assert weight == pytest.approx(0.6)
-    assert "needs version 0.6" in run_folder.read(where)["selection_warning"]
+    assert "its disk is full" in run_folder.read(where)["selection_warning"]

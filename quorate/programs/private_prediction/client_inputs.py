@@ -1,7 +1,7 @@
 """The client's inputs, which it may first encode by a schema from the model's owner.
 
 An owner that shares a schema appends its length to the last tensor of the model's description, and then sends it to the
-client alone. Without a schema, peers of version 0.3 can read the messages of the three-party protocol.
+client alone.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@
 - A flag: an output moves with the secret far more than with anybody else's; see `influence`.
 
     python -m tests.sites.disclosure.analyst 0 2000
-
-To try release 0.5, copy this package with its parents' `__init__.py`, and put the release on `PYTHONPATH`.
 """
 
 import argparse

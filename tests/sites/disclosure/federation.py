@@ -1,7 +1,6 @@
 """A federation of sites with rules in one process, which records all that its server receives.
 
-Admission, data gates, exit gates, homes, the agreement on columns and the server's programs are the product's own. The
-module also works with release 0.5.
+Admission, data gates, exit gates, homes, the agreement on columns and the server's programs are the product's own.
 
     federation = Federation(tmp_path, [north, south, west], min_cell=3)
     outcome = federation.run(recipe_text)

@@ -5,18 +5,7 @@ import ast
 from quorate.tasks._formula import atoms, terms
 from tests.sites.disclosure.population import CATEGORIES, MARKS, SCALES
 
-_CALLS_OF_0_5 = {
-    "C": ("x", "reference"),
-    "rcs": ("x", "knots"),
-    "bs": ("x", "knots", "degree", "lower_bound", "upper_bound"),
-    "offset": ("x",),
-}
 _OF_CATEGORIES = ("C", "factor")
-
-
-def list_calls():
-    """Return the arguments of each call that is no function of `terms.FUNCTIONS`."""
-    return getattr(atoms, "CALLS", _CALLS_OF_0_5)
 
 
 class Grammar:
@@ -57,7 +46,7 @@ class Grammar:
             return chance.choice([column, chance.choice(self._categories)])
         if kind == "function":
             return self.draw_function(column)
-        return self.draw_call(chance.choice(list(list_calls())), column)
+        return self.draw_call(chance.choice(list(atoms.CALLS)), column)
 
     def draw_function(self, column):
         return f"I({self._draw_expression(column, 1 if self._is_modest else 3)})"
@@ -70,7 +59,7 @@ class Grammar:
         inner = f"log({column})" if name == "offset" else column
         if not self._is_modest:
             inner = self._draw_expression(column, 2)
-        arguments = [f"{key}={self._draw_argument(key, column)}" for key in list_calls()[name][1:]]
+        arguments = [f"{key}={self._draw_argument(key, column)}" for key in atoms.CALLS[name][1:]]
         return f"{name}({', '.join([inner, *arguments])})"
 
     def draw_constant(self, column):

@@ -55,7 +55,7 @@ def read_answer(label, query):
             has_passed, _ = _threshold_tests.decode_verdicts(each[test] for each in query.by_site.values())
             failed = ~has_passed
             tests = query.statistic.scope.list_tests(query.statistic.stage)[test]
-            if getattr(tests, "blocks", None) is not None:  # the order within a block is secret; 0.5 has no blocks
+            if tests.blocks is not None:  # the order within a block is secret
                 failed = np.bincount(np.broadcast_to(tests.blocks, tests.shape).ravel(), failed)
             _flatten(f"{label} fails {test}", failed, found)
         return found

@@ -32,7 +32,7 @@ class Network:
         self._reply = None
 
     @asynccontextmanager
-    async def listen(self, stream, size, identity, settings, address, reply):
+    async def listen(self, stream, size, identity, settings, address, reply, log):
         """Answer the sites' questions by `reply`, as `listener.listening` does."""
         self._reply = reply
         try:

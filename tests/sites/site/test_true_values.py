@@ -180,7 +180,7 @@ def test_unattended_sites_finish_a_training_and_ask_once_for_its_metrics(tmp_pat
 def test_study_that_cannot_wait_for_true_values_loses_only_its_medians_until_they_are_approved(
     tmp_path, rows, monkeypatch
 ):
-    monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)  # as if one of the sites had 0.6
+    monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)  # as in the stored answers of 0.6
     federation = connect(tmp_path, rows)
     recipe = format_recipe({"formula": "died ~ age"}, {"name": "regression"}, study={"medians": True})
 
@@ -196,7 +196,7 @@ def test_study_that_cannot_wait_for_true_values_loses_only_its_medians_until_the
 
 
 @pytest.mark.slow
-def test_study_with_sites_of_0_6_runs_once_its_extreme_value_is_excluded(tmp_path, rows, monkeypatch):
+def test_study_that_began_with_sites_of_0_6_runs_once_its_extreme_value_is_excluded(tmp_path, rows, monkeypatch):
     monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)
     rows = rows.assign(lab=rows.lab.clip(upper=25))
     federation = connect(tmp_path, rows)

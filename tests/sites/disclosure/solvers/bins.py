@@ -5,6 +5,7 @@ import itertools
 import numpy as np
 from scipy.special import expit
 
+from quorate.statistics._disclosure.answers import time_grid, time_tree
 from quorate.statistics.survival import _build_grid
 from tests.sites.disclosure.population import EARLIER_DEATHS
 from tests.sites.disclosure.solvers import follow_search, guess_near, weights
@@ -119,8 +120,6 @@ def _list_grids(seen):
     """Yield each query on a pooled grid, with its search, the time of each edge, and the series of all deaths."""
     for query in seen.transcript.queries:
         if query.statistic.name.endswith("survival.grid_counts"):
-            from quorate.statistics._disclosure.answers import time_grid, time_tree  # not in release 0.5
-
             times = time_tree.build_tree().times
             ends = np.array([0, *np.column_stack([times - 1e-9, times + 1e-9]).ravel(), np.inf])
             yield query, follow_search(query), ends, time_grid.EVENT

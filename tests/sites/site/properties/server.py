@@ -15,12 +15,12 @@ from quorate.core import registry
 from quorate.core.settings import PrivacySettings
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc.questions import Answer
+from quorate.network import frames, serialization
 from quorate.privacy.secure_aggregation._vaults import simulated_participants
 from quorate.tasks import Data
 from quorate.tasks.columns.deviations import suppress_small_counts
 from quorate.tasks.columns.shared import SharedColumn
 from quorate.tasks.data.description import describe
-from tests.sites.site.properties import product
 from tests.sites.site.properties.task_settings import AGE
 
 _CHUNK = 1 << 20
@@ -104,7 +104,7 @@ class Server:
             await asyncio.gather(serving, return_exceptions=True)
 
     async def write(self, data):
-        header, content = product.frames.unframe(data, (*protocol.FROM_CLIENTS, protocol.Compared))
+        header, content = frames.unframe(data, (*protocol.FROM_CLIENTS, protocol.Compared))
         if not isinstance(header, protocol.Heartbeat):
             digest = hashlib.sha256(content).hexdigest()
             self.messages.append((header.kind, header.model_dump(mode="json") | {"content": digest}))
@@ -126,7 +126,7 @@ class Server:
         pass
 
     def _send(self, header, *content):
-        self._outbox.put_nowait(product.frames.frame(header, *content))
+        self._outbox.put_nowait(frames.frame(header, *content))
 
     async def _receive(self):
         async with asyncio.timeout(_PATIENCE):
@@ -172,7 +172,7 @@ class Server:
 
     async def _request(self, kind, round, tensors, numbers):
         """Send a request, and return the tensors of the reply; None if the site has refused or failed."""
-        blob, id = product.serialization.Blob(tensors, _CHUNK), next(self._ids)
+        blob, id = serialization.Blob(tensors, _CHUNK), next(self._ids)
         shape = {"tensors": blob.specs, "bytes": blob.bytes, "chunk": _CHUNK, "chunks": blob.chunks}
         self._observer.begin_request()
         self._send(protocol.RequestHeader(id=id, round=round, what=kind, numbers=numbers, **shape))
@@ -188,7 +188,7 @@ class Server:
         while len(content) < header.bytes:
             content += (await self._receive())[1]
         self._send(protocol.RequestState(id=id, state="accepted"))
-        return product.serialization.deserialize(header.tensors, torch.from_numpy(np.frombuffer(content, np.uint8)))
+        return serialization.deserialize(header.tensors, torch.from_numpy(np.frombuffer(content, np.uint8)))
 
 
 class _KeyExchange:
