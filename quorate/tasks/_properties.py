@@ -50,7 +50,6 @@ class TaskProperties:
     untrained_model: str | None = None
     count_parameters: Callable[[Mapping[str, Any]], int] | None = None
     model_settings: Mapping[str, str] = field(default_factory=dict, hash=False)
-    _pads_by_batch: bool = False
 
     def __call__(self, function: _Function) -> _Function:
         """Attach the properties to a task's function, and return that function."""

@@ -56,7 +56,7 @@ _TOKENIZED = 256  # texts in one call of a tokenizer
 _Tokenize = Callable[[Sequence[str]], Iterator[list[int]]]
 
 
-@TaskProperties(sample="one text", untrained_model="words", model_settings={"width": "words"}, _pads_by_batch=True)
+@TaskProperties(sample="one text", untrained_model="words", model_settings={"width": "words"})
 def text(
     *,
     recipe_folder: Path,

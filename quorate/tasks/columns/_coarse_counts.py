@@ -20,7 +20,7 @@ NOTE = (
     "sites with rules count groups of at least `min_cell` people: centers, scales and class weights are approximate,"
     " and categories that no site can name count as one, unless [{section}.categories] lists them"
 )
-_MARK = (1.0,)  # the `edges` of its target by which a site says that it coarsens; earlier servers ignore them
+_MARK = (1.0,)  # the `edges` of its target by which a site says that it coarsens
 _RARE_NAME = "(rare categories)"
 
 

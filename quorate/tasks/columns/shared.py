@@ -62,8 +62,7 @@ class SharedColumn(BaseModel):
 
     Args:
         categories: the categories whose rows are counted.
-        edges: ascending edges of the histogram bins in which numbers are counted. For categories, their encoded
-            order, which earlier versions ignore.
+        edges: ascending edges of the histogram bins in which numbers are counted. For categories, their encoded order.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)

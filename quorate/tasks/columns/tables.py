@@ -21,7 +21,6 @@ from quorate.tasks.columns._notes import FileNote, HeaderNote
 from quorate.tasks.columns._trained import TrainedColumns, list_written_units, warn_of_mixed_units
 from quorate.tasks.columns.files import clean_codes, read, report_failures
 from quorate.tasks.columns.kinds import _SERIAL_DATES, Column, parse_columns
-from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.site_files import SiteMapping, list_site_files, read_site_file
 from quorate.tasks.columns.spellings import merge_spellings
@@ -56,7 +55,7 @@ def find_mapping(data: Path, path: Path, site: str = SITE) -> SiteMapping:
         QuorateError: if a file is not valid.
     """
     files = list_site_files(data, path.parent, site)
-    if (gate := get_table_gate()) is not None:
+    if (gate := get_gate()) is not None:
         rules = gate.find_column_rules(path)
         if site == SITE:
             return SiteMapping(rules.mappings, lambda heading: rules.find_forbidding_rule([heading]) is None)
@@ -265,7 +264,7 @@ def read_columns(
         DataError: if the file can't be read, or lacks a column.
         DataRefused: if a site's rules forbid the file, or a column that is needed.
     """
-    gate, described = get_table_gate(), ByName(settings)
+    gate, described = get_gate(), ByName(settings)
     as_texts = {name: ColumnSettings(kind="text") for name in texts if not described.has(name)}
     known = ByName(as_texts | dict(settings))
     own = {name: known[name] if known.has(name) else ColumnSettings() for name in needed or ()}

@@ -10,11 +10,6 @@ from quorate.tasks.data_gate.rules import DataRules
 from quorate.tasks.data_gate.sniffing import holds_table
 
 
-def create_gate(rules: DataRules) -> DataGate:
-    """Return a new `DataGate` for the rules, without activating it."""
-    return DataGate(rules, Readers(list_site_files, read_site_file, holds_table))
-
-
 def guard_data(rules: DataRules) -> AbstractContextManager[DataGate]:
     """Enforce a site's rules in all threads of this process while the context lasts.
 
@@ -23,4 +18,4 @@ def guard_data(rules: DataRules) -> AbstractContextManager[DataGate]:
     that native libraries open (polars, pyarrow, safetensors, HDF5, SQLite, OpenCV), other processes, paths relative to
     a directory's descriptor, or listings of folders. It lets Python's source files pass.
     """
-    return enforce(create_gate(rules))
+    return enforce(DataGate(rules, Readers(list_site_files, read_site_file, holds_table)))

@@ -7,7 +7,7 @@ and `AB1` is not `ab1`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 
 import polars as pl
@@ -17,15 +17,6 @@ from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.tables import plain_number
 
 _WHOLE, _EXPONENT = r"^(\d+)[.,]0$", r"^\d(?:[.,]\d+)?[eE]\+?\d{1,2}$"
-
-
-def read_keys(path: Path, column: str, lines: Sequence[int], cells: Sequence[str]) -> list[str]:
-    """Return the normalized, validated keys of a table's rows as a list; see `normalize_keys`.
-
-    Args:
-        lines: the line number of each row.
-    """
-    return normalize_keys(path, column, lines.__getitem__, pl.Series(cells, dtype=pl.String)).to_list()
 
 
 def normalize_keys(path: Path, column: str, place: Callable[[int], int], cells: pl.Series) -> pl.Series:

@@ -17,7 +17,7 @@ from quorate.tasks.columns import ByName
 from quorate.tasks.columns._order import choose_order
 from quorate.tasks.columns.encoding import Feature, format_value, inputs, original_values
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.permission import get_table_gate
+from quorate.tasks.data_gate import get_gate
 from quorate.tasks.records import DeferredRecords, Floats, Integers, Records, Schema, Variable
 from quorate.tasks.tabular._facts import describe_criteria, split_lists
 from quorate.tasks.tabular.people import _read_groups
@@ -93,7 +93,7 @@ class RecordBuilder:
             np.arange(len(rows)),
         )
         # A site's gate may be closed by the time that the values are needed.
-        if len(part.selection) * len(self.features) <= KEPT_CELLS or get_table_gate() is not None:
+        if len(part.selection) * len(self.features) <= KEPT_CELLS or get_gate() is not None:
             return Records(self._read_values(columns, rows), *others, entry=entry)
         return DeferredRecords.create(partial(self._read_again, rows, target, len(part.selection)), *others, entry)
 

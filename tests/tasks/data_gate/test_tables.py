@@ -8,7 +8,6 @@ import torch
 import xlsxwriter
 
 from quorate.core.errors import DataError
-from quorate.tasks.columns.permission import is_permitted, restrict_columns
 from quorate.tasks.columns.tables import read_rows
 from quorate.tasks.data_gate import DataRefused, DataRules
 from quorate.tasks.data_gate.guard import guard_data
@@ -225,13 +224,9 @@ def test_an_invalid_mapping_is_explained_to_the_site_only(tmp_path):
     assert "knid" in error.value.hint
 
 
-@pytest.mark.integration
-def test_restrict_columns_withholds_columns_without_lifting_the_gate(tmp_path):
-    write(tmp_path, {"ward.csv": ward(heading="HIV-Status"), "site.toml": MAPPED})
-    with restrict_columns((), ("hiv", "nmae")) as unknown:
-        assert list(read_rows(tmp_path, "ward.csv").columns) == ["age", "sick"]
-        assert (unknown(), is_permitted("age"), is_permitted("x", "HIV")) == (["nmae"], True, False)
-        with restrict_columns((), ()):
-            assert "hiv" in read_rows(tmp_path, "ward.csv").columns
-    with guard_data(DataRules(tmp_path, **NEVER)), restrict_columns((), ()):
-        assert "hiv" not in read_rows(tmp_path, "ward.csv").columns
+def test_mixed_encodings_are_refused_in_allowed_cells_only(tmp_path):
+    write(tmp_path, {"t.csv": b"hiv,town\n\xfc,K\xc3\xb6ln\n", "u.csv": b"hiv,town\npos,K\xc3\xb6ln\nneg,K\xf6ln\n"})
+    with guard_data(DataRules(tmp_path, **NEVER)):
+        assert read_rows(tmp_path, "t.csv").columns["town"].values.to_list() == ["Köln"]
+        with pytest.raises(DataError, match="is partly UTF-8"):
+            read_rows(tmp_path, "u.csv")

@@ -2,14 +2,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import polars as pl
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.tasks.readers.keys import read_keys
+from quorate.tasks.readers.keys import normalize_keys
 
 
 def keys(*cells):
-    return read_keys(Path("shop.csv"), "id", range(2, len(cells) + 2), cells)
+    return normalize_keys(Path("shop.csv"), "id", lambda row: row + 2, pl.Series(cells, dtype=pl.String)).to_list()
 
 
 @pytest.mark.parametrize(
