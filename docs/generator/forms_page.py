@@ -18,6 +18,7 @@ from quorate.tasks import images
 from quorate.tasks.columns import MISSING, layout, workbooks
 from quorate.tasks.columns.files import read
 from quorate.tasks.columns.kinds import parse_columns
+from quorate.tasks.columns.spellings import normalize_cell
 from quorate.tasks.columns.written import read_dates, read_numbers
 from quorate.tasks.readers.dialect import SEPARATORS
 
@@ -166,7 +167,7 @@ def _grouped(examples: Sequence[str], value: Callable[[str], str]) -> list[tuple
 
 
 def _number(cell: str) -> str:
-    (number,) = read_numbers(pl.Series([cell])).values
+    (number,) = read_numbers(pl.Series([normalize_cell(cell)])).values
     if number is None:
         raise ValueError(f"`{cell}` is no longer read as a number")
     return f"{number:g}" if number.is_integer() else str(number)
