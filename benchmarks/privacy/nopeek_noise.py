@@ -46,12 +46,12 @@ from quorate.core.prng import Rand
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.leakage.activation_inversion import train_decoder
-from quorate.privacy.leakage.distance_correlation import distance_correlation
 from quorate.privacy.leakage.image_quality import ssim
 from quorate.programs.split_learning import split_learning
 from quorate.tasks import Data, Task
 from quorate.tasks.cifar10 import cifar10
 from quorate.tasks.partitions.iid import iid
+from quorate.training.distance_correlation import distance_correlation
 from quorate.training.lr_schedules.cosine import cosine
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training

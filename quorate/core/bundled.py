@@ -25,23 +25,6 @@ def recipes() -> dict[str, Path]:
     return _list_bundled_files("recipes")
 
 
-def recipe(name: str | Path) -> Path:
-    """Return the path of a bundled recipe.
-
-    Args:
-        name: a key of `recipes()`, optionally with the prefix `recipes/` and the suffix `.toml`.
-
-    Raises:
-        RecipeError: if there is no recipe of that name.
-    """
-    return _find("recipe", name)
-
-
-def cluster(name: str | Path) -> Path:
-    """Return the path of a bundled cluster file, e.g. `mixed`; see `recipe`."""
-    return _find("cluster", name)
-
-
 def file_or_ready(what: Literal["recipe", "cluster"], path: Path) -> Path:
     """Return the user's path if that file exists, otherwise the bundled recipe or cluster of that name.
 

@@ -1,7 +1,7 @@
 """The trace of a run: the traffic between workers, and the time that each worker computed, sent and waited.
 
-Every engine records one. It always holds sums. Single transfers are kept only on demand: an adversary sees some of them
-(`seen_by`). The timeline holds the first few thousand intervals of the first few workers.
+Every engine records one. It always holds sums. Single transfers are kept only on demand.
+The timeline holds the first few thousand intervals of the first few workers.
 
 Keys:
     size: number of workers, a server included.
@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from math import nan
 from typing import Any
 
-from quorate.core.errors import QuorateError
 from quorate.core.pipeline_pass import PipelinePass
 
 _TIMELINE_RANKS, _TIMELINE_INTERVALS = 64, 8_000
@@ -219,16 +218,6 @@ class Trace:
         """Record when a worker's program, or its latest step, has ended."""
         self.ended[rank] = now
         self.seconds = max(self.seconds, now)
-
-    def seen_by(self, who: int | str) -> list[Transfer]:
-        """Return the transfers that an adversary sees: those of one worker, or all on the "wire".
-
-        Raises:
-            QuorateError: if single transfers were not kept.
-        """
-        if self.transfers is None:
-            raise QuorateError("the trace holds only totals, not individual transfers", "Trace(size, transfers=True)")
-        return [each for each in self.transfers if who == "wire" or who in (each.src, each.dst)]
 
     def all_links(self) -> list[tuple[int, int, int, int]]:
         """Return (src, dst, bytes, messages) of every pair with traffic."""

@@ -23,7 +23,6 @@ SEARCHED = 32
 _DENSE = 500  # workers up to which all eigenvalues are computed
 _STILL_DENSE = 1_500  # the same limit if a sparse solver does not find the second one
 _NOTHING = 1e-12  # a second eigenvalue below this is a rounding error: the mean is exact
-_STOCHASTIC = 1e-9
 
 Matrix = Any
 """scipy.sparse.csr_array, float64, of shape (size, size)."""
@@ -77,23 +76,6 @@ def find_components(steps: Sequence[Matrix], *, directed: bool = False) -> list[
     count, labels = csgraph.connected_components(total, directed=True, connection="strong" if directed else "weak")
     found = [np.flatnonzero(labels == label).tolist() for label in range(count)]
     return sorted(found)
-
-
-def is_connected(topology: Topology, size: int) -> bool:
-    """Return whether every worker can reach every other one, along the edges of one period."""
-    return len(find_components(matrices(topology, size), directed=True)) == 1
-
-
-def symmetric(topology: Topology, size: int) -> bool:
-    """Return whether the mixing matrix of every step of a period is symmetric."""
-    return all(_symmetric(one) for one in matrices(topology, size))
-
-
-def doubly_stochastic(topology: Topology, size: int) -> bool:
-    """Return whether the mixing matrix of every step of a period is doubly stochastic."""
-    return all(
-        bool(np.all(abs(one.sum(axis=axis) - 1) < _STOCHASTIC)) for one in matrices(topology, size) for axis in (0, 1)
-    )
 
 
 def spectral_gap(topology: Topology, size: int) -> float:

@@ -172,9 +172,9 @@ def parse_document(content: bytes, kind: type[DocumentType], name: str) -> Docum
         raise DataError(f"{name} is not valid JSON: {str(error)[:200]}") from error
 
 
-def write_document(path: Path, document: Document, private: bool = False) -> None:
+def write_document(path: Path, document: Document) -> None:
     """Write a document atomically."""
-    write_atomically(path, document.to_json(), private)
+    write_atomically(path, document.to_json())
 
 
 def differing_settings(claimed: Mapping[str, Any], expected: Mapping[str, Any]) -> list[str]:

@@ -108,20 +108,18 @@ class RatingSplit(NamedTuple):
     mean: float
 
 
-def split_ratings(data: Path | None, file: str, dimension: int, l2: float, test_ratings: int) -> RatingSplit:
+def _split_with_ids(
+    data: Path | None, file: str, dimension: int, l2: float, test_ratings: int
+) -> tuple[RatingSplit, dict[str, Any]]:
     """Read ratings, and split them into training and test data; see `movielens`.
+
+    Returns:
+        The split, and the file's ids of the "users" and "movies" in the model's order.
 
     Raises:
         RecipeError: if a number is out of range.
         DataError: if the file is missing or invalid, or no user has two ratings.
     """
-    return _split_with_ids(data, file, dimension, l2, test_ratings)[0]
-
-
-def _split_with_ids(
-    data: Path | None, file: str, dimension: int, l2: float, test_ratings: int
-) -> tuple[RatingSplit, dict[str, Any]]:
-    """Return the result of `split_ratings`, and the file's ids of the "users" and "movies" in the model's order."""
     require_l2(l2)
     if dimension < 1:
         raise RecipeError(f"`dimension` is the length of a factor, at least 1; got {dimension}", "dimension = 8")

@@ -15,18 +15,19 @@ from quorate.core.errors import RecipeError
 ROOT = Path(__file__).parents[2]
 
 
-def test_recipes_and_clusters_are_found_by_name():
+def test_recipes_and_clusters_are_found_by_name(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     assert bundled.recipes().keys() >= {"first_run", "federated/fed_avg"}
-    assert bundled.recipe("first_run") == ROOT / "recipes" / "first_run.toml"
+    assert bundled.file_or_ready("recipe", Path("first_run")) == ROOT / "recipes" / "first_run.toml"
     for name in ("federated/fed_avg", "federated/fed_avg.toml", Path("recipes/federated/fed_avg.toml")):
-        assert bundled.recipe(name) == ROOT / "recipes" / "federated" / "fed_avg.toml"
-    assert bundled.cluster("mixed") == ROOT / "clusters" / "mixed.toml"
+        assert bundled.file_or_ready("recipe", Path(name)) == ROOT / "recipes" / "federated" / "fed_avg.toml"
+    assert bundled.file_or_ready("cluster", Path("mixed")) == ROOT / "clusters" / "mixed.toml"
 
 
 @pytest.mark.parametrize(("name", "meant"), [("frist_run", "first_run"), ("fed_avg", "federated/fed_avg")])
 def test_an_unknown_name_is_refused_with_a_suggestion(name, meant):
     with pytest.raises(RecipeError, match=f"there is no recipe `{name}`\nhint: did you mean `{meant}`"):
-        bundled.recipe(name)
+        bundled.file_or_ready("recipe", Path(name))
 
 
 @pytest.mark.parametrize("what", ["recipe", "cluster"])
@@ -55,5 +56,7 @@ def test_a_built_package_holds_them(tmp_path, monkeypatch):
     command = [sys.executable, "setup.py", "-q", "build_py", "--build-lib", str(tmp_path / "site")]
     subprocess.run(command, cwd=checkout, check=True, capture_output=True)
     monkeypatch.setattr(bundled, "_PACKAGE", tmp_path / "site" / "quorate")
-    assert bundled.recipe("first_run") == tmp_path / "site/quorate/bundled/recipes/first_run.toml"
+    assert (
+        bundled.file_or_ready("recipe", Path("first_run")) == tmp_path / "site/quorate/bundled/recipes/first_run.toml"
+    )
     assert bundled.folder("examples").joinpath("own_task.py").is_file()

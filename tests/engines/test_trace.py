@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.core.errors import QuorateError
 from quorate.core.files import to_json
 from quorate.core.pipeline_pass import PipelinePass
 from quorate.engines.trace import Trace, Transfer
@@ -28,26 +27,17 @@ def test_senders_links_and_receivers_have_the_same_total(sent, collectives):
     assert sum(worker["sent_bytes"] for worker in workers) == total
     assert sum(worker["received_bytes"] for worker in workers) == total
     assert sum(count for _, _, count, _ in trace.all_links()) == total
-    assert sum(each.bytes for each in trace.seen_by("wire")) == total
+    assert sum(each.bytes for each in trace.transfers) == total
     assert sum(worker["sent_messages"] for worker in workers) == len(sent) + 4 * 6 * len(collectives)
     assert sum(number for *_, number in trace.all_links()) == len(sent) + 4 * 6 * len(collectives)
 
 
-def test_an_adversary_sees_the_transfers_it_took_part_in():
+def test_single_transfers_are_kept_on_demand():
     trace = Trace(3, transfers=True)
     trace.record_send(0, 1, 8, 0.0, 1.0)
     trace.record_send(1, 2, 4, 1.0, 2.0)
-    assert trace.seen_by(0) == [Transfer(0, 1, 8, 0.0, 1.0)]
-    assert trace.seen_by(1) == trace.seen_by("wire") == trace.transfers
-    assert trace.seen_by(2) == [Transfer(1, 2, 4, 1.0, 2.0)]
-
-
-def test_an_error_shows_how_to_keep_single_transfers():
-    with pytest.raises(QuorateError) as error:
-        Trace(2).seen_by("wire")
-    assert (
-        str(error.value) == "the trace holds only totals, not individual transfers\nhint: Trace(size, transfers=True)"
-    )
+    assert trace.transfers == [Transfer(0, 1, 8, 0.0, 1.0), Transfer(1, 2, 4, 1.0, 2.0)]
+    assert Trace(3).transfers is None
 
 
 def test_single_worker_collective_records_no_traffic():

@@ -9,21 +9,15 @@ import torch
 
 from quorate.core import registry
 from quorate.exchange import topology_spectrum
-from quorate.exchange.topologies import metropolis, mixing_matrix, periodic, regular
+from quorate.exchange.topologies import metropolis, periodic, regular
 from quorate.exchange.topologies.complete import complete
 from quorate.exchange.topologies.directed_ring import directed_ring
 from quorate.exchange.topologies.one_peer_exponential import one_peer_exponential
 from quorate.exchange.topologies.random_regular import random_regular
 from quorate.exchange.topologies.ring import ring
 from quorate.exchange.topologies.torus import torus
-from quorate.exchange.topology_spectrum import (
-    doubly_stochastic,
-    find_components,
-    find_period,
-    is_connected,
-    spectral_gap,
-    symmetric,
-)
+from quorate.exchange.topology_spectrum import find_components, find_period, spectral_gap
+from tests.exchange.topologies.matrices import doubly_stochastic, is_connected, mixing_matrix, symmetric
 
 torch.set_num_threads(1)
 

@@ -15,7 +15,6 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.exchange.topologies import mixing_matrix
 from quorate.exchange.topologies.one_peer_exponential import one_peer_exponential
 from quorate.exchange.topologies.ring import ring
 from quorate.programs import make_plan
@@ -25,6 +24,7 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
 from quorate.training.sync_periods.every import every
 from tests.exchange.shifted_codec import Shifted
+from tests.exchange.topologies.matrices import mixing_matrix
 from tests.programs.catalog import ASYNCHRONOUS, NAMES, STEPS, assert_same, bound
 from tests.programs.coding import CODED, Together
 from tests.programs.recorders import Memory

@@ -10,7 +10,6 @@ import torch
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.exchange.topologies import mixing_matrix
 from quorate.exchange.topologies.ring import ring
 from quorate.programs.gossip import gossip
 from quorate.programs.local_sgd import local_sgd
@@ -18,6 +17,7 @@ from quorate.programs.parameter_server import parameter_server
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.every import every
+from tests.exchange.topologies.matrices import mixing_matrix
 from tests.programs.recorders import Memory
 from tests.tiny import classes, randn, train, training
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from quorate.core.errors import RecipeError
-from quorate.exchange.topologies import mixing_matrix, regular
+from quorate.exchange.topologies import regular
 from quorate.exchange.topologies.directed_ring import directed_ring
 from quorate.exchange.topologies.one_peer_exponential import one_peer_exponential
 from quorate.exchange.topologies.ring import ring
@@ -14,6 +14,7 @@ from quorate.exchange.topologies.torus import torus
 from quorate.programs import make_plan
 from quorate.programs.gossip import gossip
 from quorate.training.optimizer import Optimizer
+from tests.exchange.topologies.matrices import mixing_matrix
 from tests.programs.recorders import Memory
 from tests.tiny import classes, train, training
 

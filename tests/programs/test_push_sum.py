@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import torch
 
-from quorate.exchange.topologies import mixing_matrix, regular
+from quorate.exchange.topologies import regular
 from quorate.exchange.topologies.one_peer_exponential import one_peer_exponential
 from quorate.exchange.topologies.ring import ring
 from quorate.programs import make_plan
@@ -15,6 +15,7 @@ from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from quorate.training.optimizer import Optimizer
 from tests.commands import write_recipe
+from tests.exchange.topologies.matrices import mixing_matrix
 from tests.programs.recorders import Memory
 from tests.tiny import classes, train, training
 

@@ -177,7 +177,8 @@ def test_a_model_that_passes_on_its_arguments_is_exported(tmp_path, named):
     rows = [dict(zip(names, (torch.randn(3), torch.randn(2), 1), strict=True)) for _ in range(5)]
     data = rows if named else [tuple(row.values()) for row in rows]
     final = final_model.Final(Wrapped().eval(), Task(Wrapped, nn.functional.cross_entropy, data, data), tmp_path, None)
-    program = torch.export.load(exports.to_torch_export(final, tmp_path / "model.pt2")).module()
+    assert exports.export_model(final, "torch-export", tmp_path / "model.pt2", standalone=False) == []
+    program = torch.export.load(tmp_path / "model.pt2").module()
     x, _ = next(final.task.test.batches(5))
     found = program(**x) if named else program(*x)
     assert torch.allclose(found, final.module(**x) if named else final.module(*x))
@@ -301,7 +302,8 @@ def test_a_language_model_is_exported_and_predicts_a_token_at_each_place(tmp_pat
     samples = [{"input_ids": torch.tensor([i, 1, 2]), "attention_mask": torch.ones(3), "labels": i} for i in range(4)]
     samples = [each | {"labels": each["input_ids"]} for each in samples]
     final = final_model.Final(Texts().eval(), Task(Texts, own_loss, samples, samples), tmp_path, None)
-    program = torch.export.load(exports.to_torch_export(final, tmp_path / "model.pt2")).module()
+    assert exports.export_model(final, "torch-export", tmp_path / "model.pt2", standalone=False) == []
+    program = torch.export.load(tmp_path / "model.pt2").module()
     x = {"input_ids": torch.tensor([[3, 1, 2]] * 5), "attention_mask": torch.ones(5, 3)}
     expected = final.module(**x).logits
     assert torch.equal(program(**x), expected)

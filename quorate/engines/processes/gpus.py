@@ -152,11 +152,6 @@ def to_cpu(message: Message) -> Message:
     return type(message)(each.cpu() for each in message)
 
 
-def to_device(message: Message, device: torch.device) -> Message:
-    """Return a message whose tensors are on a device."""
-    return type(message)(each.to(device) for each in message)
-
-
 def to_meta(message: Message) -> Message:
     """Return the message as meta tensors, which keep only shapes and dtypes."""
     return type(message)(each.to("meta") for each in message)

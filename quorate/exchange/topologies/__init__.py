@@ -21,9 +21,6 @@ from functools import lru_cache, partial
 from math import fsum
 from typing import Any, TypeVar
 
-import torch
-from torch import Tensor
-
 Neighbors = Sequence[tuple[int, float]]
 """(peer, weight) in the order of ranks; read-only, because it may be cached."""
 
@@ -102,12 +99,3 @@ def _columns(topology: Topology, size: int, step: int) -> list[list[tuple[int, f
         for peer, weight in topology(rank, size, step):
             columns[peer].append((rank, weight))
     return columns
-
-
-def mixing_matrix(topology: Topology, size: int, step: int = 0) -> Tensor:
-    """Return W of shape (size, size), float64: W[i, j] is the weight of j's parameters in the mean that i computes."""
-    matrix = torch.zeros(size, size, dtype=torch.float64, device="cpu")
-    for rank in range(size):
-        for peer, weight in topology(rank, size, step):
-            matrix[rank, peer] += weight
-    return matrix

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -13,7 +12,7 @@ from torch import Tensor
 
 from quorate.loops.script._checksums import compute_checksum as compute_checksum
 from quorate.loops.script._checksums import compute_checksums
-from quorate.loops.script._pieces import allocate, cut_into_pieces, describe_type, read_piece, write_piece
+from quorate.loops.script._pieces import cut_into_pieces, read_piece, write_piece
 
 _MESSAGE = 1 << 21  # bytes
 _SHORT = 184  # bytes that travel with their length; a message costs more than that anyway
@@ -66,26 +65,6 @@ class Replicas:
     def gather_json(self, value: Any) -> list[Any]:
         """All-gather a value that JSON can hold, and return each worker's value, by rank."""
         return [json.loads(each) for each in self.gather_bytes(json.dumps(value).encode())]
-
-    def gather_tensors(self, own: Mapping[str, Tensor]) -> list[Mapping[str, Tensor]]:
-        """All-gather contiguous CPU tensors of any names and shapes, by rank; this worker's are not copied."""
-        gathered: list[Mapping[str, Tensor]] = []
-        for rank, types in enumerate(self.gather_json({name: describe_type(each) for name, each in own.items()})):
-            if rank == self.node.rank:
-                gathered.append(own)
-            else:
-                gathered.append({name: allocate(each, "cpu") for name, each in types.items()})
-        as_bytes = [
-            [each.view(-1).view(torch.uint8) for each in tensors.values() if each.numel()] for tensors in gathered
-        ]
-        longest = max(sum(map(len, each)) for each in as_bytes)
-        scratch = torch.zeros(min(longest, _MESSAGE), dtype=torch.uint8, device="cpu")
-        for pieces in itertools.zip_longest(*(cut_into_pieces(each, _MESSAGE) for each in as_bytes), fillvalue=()):
-            read_piece(pieces[self.node.rank], scratch)
-            for rank, (received,) in enumerate(self.node.all_gather((scratch,)).wait()):
-                if rank != self.node.rank:
-                    write_piece(pieces[rank], received)
-        return gathered
 
     def find_different(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Return the tensors that are not equal on all workers."""

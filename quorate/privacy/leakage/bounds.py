@@ -1,4 +1,4 @@
-"""Bounds on leakage: how well the best possible membership or attribute inference attack can do.
+"""Bounds on leakage: how well the best possible membership inference attack can do.
 
 The success probability of membership inference is that of telling a member from another sample, if both are equally
 likely: 1/2 by guessing. With the total variation TV between what the adversary sees of a member and of another sample,
@@ -9,7 +9,7 @@ the best attack reaches 1/2 + TV / 2. All information is in nats.
   losses of either sign. If none is negative, twice the excess over 1/2 can be reached: Yeom, Giacomelli, Fredrikson and
   Jha, "Privacy risk in machine learning", CSF 2018, theorem 2. Their adversary guesses at random, in proportion to the
   loss. So it is a mixture of thresholds, the best of which does as well.
-- Upper bounds come from mutual information, by the inequalities of Pinsker, of Bretagnolle and Huber, and of Fano; and
+- Upper bounds come from mutual information, by the inequalities of Pinsker, and of Bretagnolle and Huber; and
   from differential privacy, by Kairouz, Oh and Viswanath, "The composition theorem for differential privacy", ICML
   2015, theorem 2.1.
 """
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import pairwise
-from math import exp, expm1, inf, log, log1p, sqrt, tanh
+from math import exp, expm1, inf, log, log1p, sqrt
 from typing import Literal
 
 import torch
@@ -186,25 +186,6 @@ def success_of_information(information: float) -> float:
     return 0.5 + min(sqrt(information / 2), sqrt(-expm1(-information))) / 2
 
 
-def attribute_accuracy(information: float, values: int) -> float:
-    """Return the upper bound on the accuracy of guessing a uniformly distributed attribute (Fano's inequality).
-
-    Args:
-        information: the information that the adversary gains about the attribute, or an upper bound on it, in nats.
-        values: number of possible values, at least 2.
-    """
-    _require_information(information)
-    if values < 2:
-        raise RecipeError(f"an attribute must have at least 2 values; got {values}", "values = 2")
-    low, high = 0.0, 1 - 1 / values  # Fano: entropy(error) + error log(values - 1) >= log(values) - information
-    for _ in range(60):
-        error = (low + high) / 2
-        entropy = -error * log(error) - (1 - error) * log1p(-error)
-        enough = entropy + error * log(values - 1) >= log(values) - information
-        low, high = (low, error) if enough else (error, high)
-    return 1 - low
-
-
 def success_of_privacy(epsilon: float, delta: float = 0.0) -> float:
     """Return the highest success probability of membership inference under (epsilon, delta)-differential privacy."""
     _require_privacy(epsilon, delta)
@@ -242,16 +223,6 @@ def record_level_privacy(epsilon: float, delta: float) -> tuple[float, float]:
     """
     _require_privacy(epsilon, delta)
     return 2 * epsilon, min(1.0, delta * (1 + exp(min(epsilon, 700.0))))
-
-
-def information_of_privacy(epsilon: float) -> float:
-    """Return the upper bound on the mutual information of a record and the result of epsilon-private training.
-
-    It is the largest Kullback-Leibler divergence of two distributions whose ratio is within exp(epsilon) everywhere,
-    that of randomised response.
-    """
-    _require_privacy(epsilon, 0.0)
-    return epsilon * tanh(epsilon / 2)
 
 
 def information_of_noise(norm: float, noise: float, numel: int, releases: int = 1) -> float:

@@ -17,28 +17,16 @@ _WINDOW, _SIGMA = 11, 1.5
 _K1, _K2 = 0.01, 0.03
 
 
-def psnr(recovered: Tensor, true: Tensor, peak: float = 1.0) -> Tensor:
-    """Return the peak signal-to-noise ratio (n,) in dB: 10 log10(peak^2 / mean squared error), at most 144.
+def psnr_of_pairs(recovered: Tensor, true: Tensor, peak: float = 1.0) -> Tensor:
+    """Return the PSNR (m, n) in dB of each of m recovered samples (m, ...) with each of n true ones (n, ...).
 
-    From 30 dB on, an image looks like the true one.
+    It is 10 log10(peak^2 / mean squared error), at most 144. From 30 dB on, an image looks like the true one.
 
     Source: Gonzalez and Woods, "Digital image processing", 4th edition, 2018, section 8.1.
 
     Args:
-        recovered: (n, ...).
-        true: the same shape.
         peak: the largest possible minus the smallest possible value.
-
-    Raises:
-        DataError: if the shapes differ.
     """
-    _require_same_shape(recovered, true)
-    error = (recovered.double() - true.double()).square().flatten(1).mean(1)
-    return _decibels(error, peak)
-
-
-def psnr_of_pairs(recovered: Tensor, true: Tensor, peak: float = 1.0) -> Tensor:
-    """Return the PSNR (m, n) in dB of each of m recovered samples (m, ...) with each of n true ones (n, ...)."""
     first, second = recovered.double().flatten(1), true.double().flatten(1)
     distances = torch.cdist(first, second, compute_mode="donot_use_mm_for_euclid_dist")
     return _decibels(distances.square() / first.shape[1], peak)
@@ -54,7 +42,7 @@ def ssim(recovered: Tensor, true: Tensor, peak: float = 1.0) -> Tensor:
     Args:
         recovered: (n, channels, height, width), at least 11 pixels high and wide.
         true: the same shape.
-        peak: see `psnr`.
+        peak: see `psnr_of_pairs`.
 
     Raises:
         DataError: if the shapes differ, or are not those of large enough images.
@@ -64,7 +52,7 @@ def ssim(recovered: Tensor, true: Tensor, peak: float = 1.0) -> Tensor:
         raise DataError(
             f"SSIM compares images (n, channels, height, width) of at least {_WINDOW} x {_WINDOW} pixels; "
             f"got {tuple(true.shape)}",
-            "use `psnr`",
+            "use `psnr_of_pairs`",
         )
     x, y = recovered.double().flatten(0, 1).unsqueeze(1), true.double().flatten(0, 1).unsqueeze(1)
     place = torch.arange(_WINDOW, dtype=torch.float64) - _WINDOW // 2

@@ -8,7 +8,6 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from quorate.privacy.secure_aggregation import Words
 
-KEY_BYTES = 32
 _BLOCK = 1 << 18  # bytes; streams are added while they are in the cache
 _ZEROS = bytes(_BLOCK)
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from operator import sub
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -22,8 +22,6 @@ from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.redundancy_codes import Code, Decoded
 from quorate.exchange.replica_votes import VoteResult, digest
-
-T = TypeVar("T")
 
 Piece = tuple[int, int]
 """A group, and the number of a piece of its result."""

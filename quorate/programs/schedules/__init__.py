@@ -7,9 +7,7 @@ the next one, and its rank computes nothing else meanwhile. Results are sent at 
 Actions of one kind take the micro-batches of a part in their order. So messages between two parts arrive in the order
 in which they are used, and all schedules sum gradients in the same order, to the same bits.
 
-A schedule's file defines `seconds(ranks, micro_batches, forward, input_gradient, weight_gradient)`, the step time.
-Users' own schedules may omit it: `_timeline` then simulates their actions. `_checks.validate_schedule` refuses
-those that can't work.
+`_timeline` finds the time of a step from the actions. `_checks.validate_schedule` refuses schedules that can't work.
 """
 
 from __future__ import annotations
@@ -50,19 +48,6 @@ class Schedule(Protocol):
 
         Raises:
             RecipeError: if the schedule can't divide this number of micro-batches among the ranks.
-        """
-
-
-class Seconds(Protocol):
-    """A formula for a schedule's step time, assuming equal ranks and messages that take no time."""
-
-    def __call__(
-        self, ranks: int, micro_batches: int, forward: float, input_gradient: float, weight_gradient: float, /
-    ) -> float:
-        """Return the seconds that one step takes.
-
-        Args:
-            forward, input_gradient, weight_gradient: seconds that a rank takes for a micro-batch in all of its parts.
         """
 
 

@@ -1,49 +1,14 @@
-"""The time of a pipeline's step: by a schedule's formula, or by going through the actions of all ranks."""
+"""The time of a pipeline's step, by going through the actions of all ranks."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any
 
 from quorate.core.errors import RecipeError
-from quorate.programs.schedules import Action, Kind, Schedule, Seconds
+from quorate.programs.schedules import Action, Kind
 
 _Result = tuple[Kind, int, int]
 """An activation (`FORWARD`) or gradient (`INPUT_GRADIENT`), by its part and micro-batch."""
-
-
-def step_time_function(schedule: Any) -> Seconds:
-    """Return a schedule's step time function.
-
-    It is the formula `seconds` in the schedule's module, or else a simulation of its actions.
-    """
-    function: Any = schedule
-    settings = dict[str, Any]()
-    while isinstance(function, partial):
-        function, settings = function.func, dict(function.keywords) | settings
-    formula = getattr(sys.modules.get(getattr(function, "__module__", "")), "seconds", None)
-    return partial(_simulate_step_seconds, schedule) if formula is None else partial(formula, **settings)
-
-
-def _simulate_step_seconds(schedule: Schedule, ranks: int, micro_batches: int, *seconds: float) -> float:
-    """Return a schedule's step time by simulating the actions of all ranks."""
-    return step_seconds([schedule(rank, ranks, micro_batches) for rank in range(ranks)], *seconds)
-
-
-def step_seconds(
-    actions: Sequence[Sequence[Action]], forward: float, input_gradient: float, weight_gradient: float
-) -> float:
-    """Return the seconds of a step between equal ranks, if all parts of the model take equally long; see `Seconds`."""
-    lasts = {
-        Kind.FORWARD: forward,
-        Kind.BACKWARD: input_gradient + weight_gradient,
-        Kind.INPUT_GRADIENT: input_gradient,
-        Kind.WEIGHT_GRADIENT: weight_gradient,
-    }
-    parts = len({part for its in actions for _, part, _ in its})
-    return makespan(actions, lambda action: lasts[action.kind] * len(actions) / parts)
 
 
 def makespan(actions: Sequence[Sequence[Action]], lasts: Callable[[Action], float]) -> float:

@@ -13,8 +13,3 @@ def gpipe(rank: int, ranks: int, micro_batches: int) -> list[Action]:
     """Return the actions of a rank, which holds one part of the model."""
     forwards, backwards = [(Kind.FORWARD, rank)], [(Kind.BACKWARD, rank)]
     return assign_micro_batches(forwards * micro_batches + backwards * micro_batches, micro_batches)
-
-
-def seconds(ranks: int, micro_batches: int, forward: float, input_gradient: float, weight_gradient: float, /) -> float:
-    """Return the seconds of a step; see `quorate.programs.schedules.Seconds`."""
-    return (micro_batches + ranks - 1) * (forward + input_gradient + weight_gradient)

@@ -33,17 +33,3 @@ def interleaved(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) ->
         order += [(Kind.FORWARD, forward), (Kind.BACKWARD, backward)]
     order += [(Kind.BACKWARD, part) for part in backwards[len(forwards) - warm_up :]]
     return assign_micro_batches(order, micro_batches)
-
-
-def seconds(
-    ranks: int,
-    micro_batches: int,
-    forward: float,
-    input_gradient: float,
-    weight_gradient: float,
-    /,
-    *,
-    parts: int = 2,
-) -> float:
-    """Return the seconds of a step; see `quorate.programs.schedules.Seconds`."""
-    return (micro_batches + (ranks - 1) / parts) * (forward + input_gradient + weight_gradient)

@@ -6,7 +6,6 @@ Source: Narayanan et al., "Memory-efficient pipeline-parallel DNN training", ICM
 from __future__ import annotations
 
 from quorate.programs.schedules import Action, Kind, assign_micro_batches
-from quorate.programs.schedules.gpipe import seconds as seconds  # the order saves memory, not time
 
 
 def one_f_one_b(rank: int, ranks: int, micro_batches: int) -> list[Action]:

@@ -11,7 +11,6 @@ Sources: Qi, Wan, Huang and Lin, "Zero bubble pipeline parallelism", arXiv 2401.
 from __future__ import annotations
 
 from quorate.programs.schedules import Action, Kind, assign_micro_batches
-from quorate.programs.schedules._timeline import step_seconds
 
 
 def zbv(rank: int, ranks: int, micro_batches: int) -> list[Action]:
@@ -30,16 +29,3 @@ def zbv(rank: int, ranks: int, micro_batches: int) -> list[Action]:
     last_forwards = [inputs, weights, *second] * (after - 1)
     cool_down = [inputs, inputs_2] * rank + [inputs, weights] * after + [weights_2] * rank + [weights] * rank
     return assign_micro_batches(warm_up + steady + last_forwards + cool_down, micro_batches)
-
-
-def seconds(ranks: int, micro_batches: int, forward: float, input_gradient: float, weight_gradient: float, /) -> float:
-    """Return the seconds of a step; see `quorate.programs.schedules.Seconds`.
-
-    There is a formula for passes of equal length only; otherwise the actions are timed one by one. Its term for fewer
-    than 2 * ranks - 1 micro-batches is fitted to such timings, not derived; tests compare it with the simulator.
-    """
-    if forward == input_gradient == weight_gradient:
-        return (3 * micro_batches + max((ranks - 1) / 2, 2 * ranks - 1 - micro_batches)) * forward
-    return step_seconds(
-        [zbv(rank, ranks, micro_batches) for rank in range(ranks)], forward, input_gradient, weight_gradient
-    )

@@ -36,24 +36,3 @@ def zero_bubble(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) ->
             order.append((Kind.WEIGHT_GRADIENT, backwards[done - rank]))
     order += [(Kind.WEIGHT_GRADIENT, part) for part in backwards[max(0, len(backwards) - rank) :]]
     return assign_micro_batches(order, micro_batches)
-
-
-def seconds(
-    ranks: int,
-    micro_batches: int,
-    forward: float,
-    input_gradient: float,
-    weight_gradient: float,
-    /,
-    *,
-    parts: int = 2,
-) -> float:
-    """Return the seconds of a step; see `quorate.programs.schedules.Seconds`.
-
-    With no fewer micro-batches than ranks, and if gradients of weights take no longer than the other passes, ranks are
-    idle for (ranks - 1) * (forward + input_gradient - weight_gradient) / parts, as in the source. The formula for other
-    cases is fitted to timings of the actions, not derived; tests compare it with the simulator.
-    """
-    busy = micro_batches * (forward + input_gradient + weight_gradient)
-    filled = (min(micro_batches, ranks) - 1) * min(forward, input_gradient, weight_gradient)
-    return busy + ((ranks - 1) * (forward + input_gradient) - filled) / parts

@@ -57,24 +57,6 @@ class Document(NamedTuple):
     where: str = ""
 
 
-def read_documents(
-    data: Path | None, names: str | Sequence[str], column: str, owner: str, separator: str = ""
-) -> tuple[list[Document], list[str]]:
-    """Read all documents of the files, and return them with notes; see `iterate_documents`.
-
-    A chat without tools or options is returned as its list of messages.
-    """
-    remarks = Remarks()
-    found = list[Document]()
-    for document in iterate_documents(data, names, Selection(column=column), owner, separator, remarks):
-        if isinstance(content := document.content, bytes):
-            document = document._replace(content=content.decode())
-        elif isinstance(content, Chat) and not content.tools and not content.options:
-            document = document._replace(content=content.messages)
-        found.append(document)
-    return found, remarks.list_notes()
-
-
 def iterate_documents(
     data: Path | None, names: str | Sequence[str], selection: Selection, owner: str, separator: str, remarks: Remarks
 ) -> Iterator[Document]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, insort
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -20,29 +20,9 @@ from torch import Tensor
 
 from quorate.tasks.data_gate.people import NOBODY
 from quorate.tasks.language.corpus import Corpus, Spans
-from quorate.tasks.language.documents import Document
-from quorate.tasks.language.tokens import Piece, join_pieces
 
 AT_ONCE = 1 << 19
 """The number of tokens that are widened to int64 at a time when a whole corpus is processed."""
-
-
-class Sequences(NamedTuple):
-    """Packed documents.
-
-    Args:
-        x: (n, length + 1), the tokens.
-        y: (n, length), the loss weight of each next-token prediction: 0 where it is masked, and equal elsewhere. The
-            weights sum to n, so that a mean over sequences is the mean over all tokens.
-    """
-
-    x: Tensor
-    y: Tensor
-
-    @property
-    def learnt(self) -> int:
-        """The number of tokens that count in the loss."""
-        return int((self.y > 0).sum())
 
 
 class Packed(NamedTuple):
@@ -150,29 +130,6 @@ def _slice_evenly(count: int, width: int) -> Iterator[slice]:
     """Yield slices over `count` rows of `width` tokens, each covering about `AT_ONCE` tokens."""
     step = max(1, AT_ONCE // width)
     return (slice(start, start + step) for start in range(0, count, step))
-
-
-def pack_documents(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
-    """Pack documents, given as lists of pieces, into sequences with loss weights; see `pack`.
-
-    Returns:
-        The sequences that have at least one token that counts in the loss.
-    """
-    return _pack_pieces(documents, length, end, alone=False)
-
-
-def truncate_documents(documents: Sequence[Sequence[Piece]], length: int, end: int) -> Sequences:
-    """Put each document into its own sequence, truncated to `length` predicted tokens."""
-    return _pack_pieces(documents, length, end, alone=True)
-
-
-def _pack_pieces(documents: Sequence[Sequence[Piece]], length: int, end: int, alone: bool) -> Sequences:
-    """Pack documents given as lists of pieces, and normalize the loss weights; see `pack` for `alone`."""
-    corpus = Corpus(1 << 31)
-    for tokens, learnt in map(join_pieces, documents):
-        corpus.add([tokens], learnt, Document("", 0))
-    found = pack(corpus, corpus.documents, length, end, 1 << 31, alone)
-    return Sequences(found.x.long(), found.learnt * (len(found.x) / max(1, int(found.learnt.sum()))))
 
 
 def unpack(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:

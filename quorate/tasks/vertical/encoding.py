@@ -12,21 +12,17 @@ otherwise a column that is mostly 0 would have few bins for the other values.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import polars as pl
 import torch
 from torch import Tensor
 
-from quorate.tasks.columns import MISSING, ByName, Cells, Table
 from quorate.tasks.columns.encoding import as_text, lookup_indices
-from quorate.tasks.columns.kinds import Column, parse_columns
-from quorate.tasks.columns.settings import ColumnSettings, Kind
-from quorate.tasks.columns.tables import SITE, keys_as_numbers
+from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.settings import Kind
 from quorate.tasks.readers.old_reading import is_old_reading
-from quorate.tasks.vertical.binned import BinnedColumns
 
 
 @dataclass(frozen=True)
@@ -86,25 +82,6 @@ def fit_encoding(column: Column, bins: int) -> Encoding:
     return Encoding(
         bins, column.kind, None, {text: place for place, text in enumerate(frequent)}, None if few else bins - 1
     )
-
-
-def encode_cells(
-    path: Path, column: str, lines: Sequence[int], cells: Sequence[str], bins: int, is_text: bool
-) -> Tensor:
-    """Parse a column of text cells, fit an encoding on it, and return the encoded inputs (n, bins), float32.
-
-    Args:
-        path: the file's path, for error messages.
-        lines: the line number of each row.
-        is_text: whether to treat numbers as categorical codes.
-    """
-    text = pl.Series(column, cells, dtype=pl.String).str.strip_chars()
-    text = text.set(text.str.contains(MISSING), None)
-    settings = {column: ColumnSettings(kind="text")} if is_text else {}
-    found = keys_as_numbers(
-        parse_columns(Table(path, ByName({column: Cells(text)}), lines.__getitem__), settings, SITE)[column]
-    )
-    return BinnedColumns.from_columns([fit_encoding(found, bins)(found)], len(cells), bins)[:]
 
 
 def _series_to_tensor(values: pl.Series) -> Tensor:

@@ -340,7 +340,7 @@ def test_results_are_in_the_order_of_ranks_and_ends_are_recorded():
     assert (trace.seconds, trace.bytes, trace.links) == (3.0, 100, {(2, 0): [100, 1]})
     assert trace.computing_seconds == [1.5, 1.0, 0.5]
     assert trace.sending_seconds == [0.0, 0.0, 2.0]
-    (sent,) = trace.seen_by(2)
+    (sent,) = trace.transfers
     assert (sent.start, sent.end) == (0.5, 3.0)
 
 

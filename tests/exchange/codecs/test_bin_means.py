@@ -6,11 +6,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.errors import RecipeError
-from quorate.exchange.codecs import contraction
 from quorate.exchange.codecs.bin_means import BinMeans
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.codecs.qsgd import Qsgd
 from quorate.exchange.codecs.top_k import TopK
+from tests.exchange.codecs.contraction import contraction
 from tests.exchange.codecs.laws import at, decoded_of
 from tests.tiny import randn
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.exchange import codecs
-from quorate.exchange.codecs import Contraction, Plain, contraction
+from quorate.exchange.codecs import Plain
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
@@ -22,6 +22,7 @@ from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.natural import Natural
 from quorate.exchange.codecs.power_sgd import PowerSgd
 from quorate.exchange.codecs.top_k import TopK
+from tests.exchange.codecs.contraction import Contraction, contraction
 from tests.exchange.codecs.laws import NAMES, of_name
 from tests.tiny import classes, randn
 

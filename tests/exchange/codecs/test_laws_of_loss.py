@@ -13,10 +13,11 @@ from hypothesis import strategies as st
 from quorate.core.errors import RecipeError
 from quorate.core.messages import MessageProperties
 from quorate.core.trees import leaf
-from quorate.exchange.codecs import Codec, contraction
+from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs._sparsifier import Sparsifier
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.natural import Natural
+from tests.exchange.codecs.contraction import contraction
 from tests.exchange.codecs.laws import NAMES, PEER_CODECS, at, decoded_of, drawn, law, of_name
 from tests.tiny import randn
 

@@ -5,9 +5,9 @@ import math
 import pytest
 import torch
 
-from quorate.exchange.topologies import mixing_matrix
 from quorate.exchange.topologies.directed_exponential import directed_exponential
 from quorate.exchange.topology_spectrum import spectral_gap
+from tests.exchange.topologies.matrices import mixing_matrix
 
 POWERS = [1, 2, 4, 8, 16, 32]
 

@@ -5,7 +5,8 @@ from functools import partial
 import pytest
 import torch
 
-from quorate.exchange.topologies import declared_period, metropolis, mixing_matrix, out_neighbors, periodic, regular
+from quorate.exchange.topologies import declared_period, metropolis, out_neighbors, periodic, regular
+from tests.exchange.topologies.matrices import mixing_matrix
 
 EDGES = {0: {1, 2, 3}, 1: {0}, 2: {0, 3}, 3: {0, 2, 4}, 4: {3}}
 

@@ -9,8 +9,9 @@ import torch
 
 from quorate.core import registry
 from quorate.exchange import topology_spectrum
-from quorate.exchange.topologies import declared_period, mixing_matrix, out_neighbors
+from quorate.exchange.topologies import declared_period, out_neighbors
 from quorate.exchange.topology_checks import row
+from tests.exchange.topologies.matrices import doubly_stochastic, is_connected, mixing_matrix, symmetric
 
 NAMES = sorted(registry.names("topology"))
 DIRECTED = {"directed_ring", "directed_exponential", "one_peer_exponential"}
@@ -50,7 +51,7 @@ def test_the_mixing_matrix_is_doubly_stochastic(name, size):
         weights, ones = mixing_matrix(topology(name), size, step), torch.ones(size, dtype=torch.float64)
         torch.testing.assert_close(weights.sum(dim=0), ones)
         torch.testing.assert_close(weights.sum(dim=1), ones)
-    assert topology_spectrum.doubly_stochastic(topology(name), size)
+    assert doubly_stochastic(topology(name), size)
 
 
 @pytest.mark.integration
@@ -61,9 +62,9 @@ def test_undirected_topologies_are_symmetric(name, size):
         weights = mixing_matrix(topology(name), size)
         assert torch.equal(weights != 0, (weights != 0).T)
         assert torch.equal(weights, weights.T)
-        assert topology_spectrum.symmetric(topology(name), size)
+        assert symmetric(topology(name), size)
     elif size > 4:
-        assert not topology_spectrum.symmetric(topology(name), size)
+        assert not symmetric(topology(name), size)
 
 
 @pytest.mark.integration
@@ -93,7 +94,7 @@ def test_is_a_function_with_the_declared_period(name, size):
 @every_topology
 @every_size
 def test_is_connected(name, size):
-    assert topology_spectrum.is_connected(topology(name), size)
+    assert is_connected(topology(name), size)
     assert topology_spectrum.spectral_gap(topology(name), size) > 0
 
 

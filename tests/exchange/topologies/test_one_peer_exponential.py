@@ -5,9 +5,9 @@ import math
 import pytest
 import torch
 
-from quorate.exchange.topologies import mixing_matrix
 from quorate.exchange.topologies.one_peer_exponential import one_peer_exponential, steps_to_all
 from quorate.exchange.topology_spectrum import spectral_gap
+from tests.exchange.topologies.matrices import mixing_matrix
 
 
 def period_product(size, start):

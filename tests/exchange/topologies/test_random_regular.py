@@ -7,7 +7,8 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.exchange.topologies.random_regular import random_regular
-from quorate.exchange.topology_spectrum import is_connected, spectral_gap
+from quorate.exchange.topology_spectrum import spectral_gap
+from tests.exchange.topologies.matrices import is_connected
 
 PINNED = [{1, 5, 6}, {0, 3, 4}, {4, 5, 6}, {1, 4, 7}, {1, 2, 3}, {0, 2, 7}, {0, 2, 7}, {3, 5, 6}]
 

@@ -5,8 +5,8 @@ import math
 import pytest
 import torch
 
-from quorate.exchange.topologies import mixing_matrix
 from quorate.exchange.topologies.ring import ring
+from tests.exchange.topologies.matrices import mixing_matrix
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.exchange.topologies import mixing_matrix
 from quorate.exchange.topologies.star import star
 from quorate.exchange.topology_spectrum import spectral_gap
+from tests.exchange.topologies.matrices import mixing_matrix
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 9])

@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from quorate.core.errors import RecipeError
-from quorate.exchange.topologies import mixing_matrix
 from quorate.exchange.topologies.ring import ring
 from quorate.exchange.topologies.torus import shape, torus
 from quorate.exchange.topology_spectrum import spectral_gap
+from tests.exchange.topologies.matrices import mixing_matrix
 
 
 def adjacent(one, other, height, width):

@@ -10,12 +10,10 @@ from quorate.core.prng import Rand
 from quorate.privacy.leakage.bounds import (
     area_of_privacy,
     attack_and_bounds,
-    attribute_accuracy,
     best_limit,
     del_grosso_bound,
     gap_bound,
     information_of_noise,
-    information_of_privacy,
     information_of_targets,
     leverage,
     record_level_privacy,
@@ -105,16 +103,9 @@ def test_randomised_response_attains_the_bounds_of_differential_privacy():
         truth = exp(epsilon) / (1 + exp(epsilon))
         assert success_of_privacy(epsilon) == pytest.approx(truth)
         assert true_positive_rate_of_privacy(epsilon, 0.0, 1 - truth) == pytest.approx(truth)
-        assert information_of_privacy(epsilon) == pytest.approx(epsilon * tanh(epsilon / 2))
-        assert success_of_information(information_of_privacy(epsilon)) >= truth
+        assert success_of_information(epsilon * tanh(epsilon / 2)) >= truth  # its Kullback-Leibler divergence
     assert success_of_privacy(0.0, 0.2) == pytest.approx(0.6)
     assert success_of_privacy(1000.0) == true_positive_rate_of_privacy(1000.0, 0.0, 0.01) == 1
-
-
-def test_an_attribute_without_information_is_guessed():
-    assert attribute_accuracy(0.0, 4) == pytest.approx(0.25, abs=1e-6)
-    assert attribute_accuracy(log(4), 4) == pytest.approx(1.0)
-    assert 0.5 < attribute_accuracy(0.1, 2) < 1
 
 
 def test_noise_limits_information():

@@ -6,7 +6,7 @@ from torch.nn import functional
 
 from quorate.core.prng import Rand
 from quorate.privacy.leakage.gradient_inversion import deep_leakage, inverting_gradients, total_variation
-from quorate.privacy.leakage.image_quality import psnr
+from quorate.privacy.leakage.image_quality import psnr_of_pairs
 from quorate.tasks import Data, Task
 from tests.privacy.leakage.known import classify, dense, images, seen, smooth
 
@@ -17,7 +17,7 @@ X, Y = images(1, 9), torch.tensor([2])
 def test_deep_leakage_finds_an_image_up_to_rounding():
     model, observation, prior = seen(classify(smooth), X, Y, torch.float64)
     found = deep_leakage(model, observation, Y, prior, Rand(0), 120)
-    assert float(psnr(found.x, X)) > 60
+    assert float(psnr_of_pairs(found.x, X).diagonal()) > 60
 
 
 @pytest.mark.integration
@@ -44,7 +44,7 @@ def test_inverting_gradients_recognises_an_image_despite_relu_and_clipping():
     model, observation, prior = seen(classify(dense), X, Y)
     observation.update.mul_(0.01)
     found = inverting_gradients(model, observation, Y, prior, Rand(0), 200)
-    assert float(psnr(found.x, X)) > 25
+    assert float(psnr_of_pairs(found.x, X).diagonal()) > 25
 
 
 @pytest.mark.integration
@@ -56,7 +56,7 @@ def test_simulated_steps_fit_an_update_that_the_average_gradient_does_not():
     rough = observation.with_average_gradient().predict_update(model, x.double(), y) - observation.update
     assert float(exact.norm()) < 1e-5 * float(observation.update.norm()) < 0.01 * float(rough.norm())
     found = deep_leakage(model, observation, y, prior, Rand(0), 80)
-    assert float(psnr(found.x, x).min()) > 40
+    assert float(psnr_of_pairs(found.x, x).diagonal().min()) > 40
 
 
 def test_entries_that_sparsification_has_omitted_are_not_compared():

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from quorate.core.errors import DataError
-from quorate.privacy.leakage.image_quality import match, psnr, psnr_of_pairs, ssim
+from quorate.privacy.leakage.image_quality import match, psnr_of_pairs, ssim
 from tests.privacy.leakage.known import images
 from tests.tiny import randn
 
@@ -15,14 +15,14 @@ def test_psnr_is_the_ratio_of_peak_and_mean_squared_error():
     true = torch.zeros(3, 4)
     recovered = torch.tensor([[0.1] * 4, [0.2, 0, 0, 0], [0.0] * 4])
     expected = [20.0, 10 * math.log10(4 / 0.04), 144.0]
-    assert psnr(recovered, true).tolist() == pytest.approx(expected)
-    assert psnr(recovered, true, 255.0)[0] == pytest.approx(20 + 20 * math.log10(255))
+    assert psnr_of_pairs(recovered, true).diagonal().tolist() == pytest.approx(expected)
+    assert psnr_of_pairs(recovered, true, 255.0)[0, 0] == pytest.approx(20 + 20 * math.log10(255))
 
 
 def test_psnr_of_pairs_is_that_of_each_pair():
     first, second = images(3), images(4, 1)
     pairs = psnr_of_pairs(first, second)
-    slow = [[float(psnr(a[None], b[None])) for b in second] for a in first]
+    slow = [[-10 * math.log10((a - b).square().mean()) for b in second] for a in first]
     assert torch.allclose(pairs, torch.tensor(slow).double())
 
 
@@ -53,6 +53,6 @@ def test_recovered_samples_are_matched_whatever_their_order():
 
 def test_shapes_that_do_not_fit_are_refused():
     with pytest.raises(DataError, match="the same shape"):
-        psnr(torch.zeros(1, 4), torch.zeros(1, 5))
+        ssim(torch.zeros(1, 4), torch.zeros(1, 5))
     with pytest.raises(DataError, match="11 x 11"):
         ssim(images(1), images(1))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -12,7 +10,7 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.programs.schedules import Kind, assign_micro_batches, parts_by_rank
 from quorate.programs.schedules._checks import validate_schedule
-from quorate.programs.schedules._timeline import step_seconds, step_time_function
+from quorate.programs.schedules._timeline import makespan
 from tests.programs.schedules.playing import in_memory, lists, play
 
 NAMES = sorted(registry.names("schedule"))
@@ -62,14 +60,14 @@ def test_each_part_computes_each_micro_batch_once_in_order_and_no_rank_waits_for
 @every_schedule
 @given(data=st.data(), forward=seconds, inputs=seconds, weights=seconds)
 @settings(max_examples=25, deadline=None)
-def test_a_step_takes_as_long_on_the_virtual_clock_as_its_formula_says(name, data, forward, inputs, weights):
+def test_a_step_takes_as_long_on_the_virtual_clock_as_its_makespan_says(name, data, forward, inputs, weights):
     schedule, ranks, micro_batches = data.draw(sizes(name))
     actions = lists(schedule, ranks, micro_batches)
     expected = play(actions, forward, inputs, weights)
-    assert step_time_function(schedule)(ranks, micro_batches, forward, inputs, weights) == pytest.approx(
-        expected, abs=1e-9
-    )
-    assert step_seconds(actions, forward, inputs, weights) == pytest.approx(expected, abs=1e-9)
+    lasts = {Kind.FORWARD: forward, Kind.INPUT_GRADIENT: inputs, Kind.WEIGHT_GRADIENT: weights}
+    lasts[Kind.BACKWARD] = inputs + weights
+    parts_of_rank = len({part for its in actions for _, part, _ in its}) / ranks
+    assert makespan(actions, lambda action: lasts[action.kind] / parts_of_rank) == pytest.approx(expected, abs=1e-9)
 
 
 @every_schedule
@@ -113,11 +111,3 @@ def test_is_as_fast_as_the_schedule_of_torch_and_needs_no_more_memory(name, rank
     for costs in ((1.0, 1.0, 1.0), (1.0, 1.25, 0.75)):
         assert play(ours, *costs) <= play(theirs, *costs) + 1e-9
     assert all(own <= other for own, other in zip(in_memory(ours), in_memory(theirs), strict=True))
-
-
-def test_formulas_take_the_settings_of_their_schedule():
-    for name in NAMES:
-        part = registry.find("schedule", name)
-        formula = inspect.signature(inspect.getmodule(part).seconds).parameters.values()
-        named = {each.name: each.default for each in formula if each.kind is inspect.Parameter.KEYWORD_ONLY}
-        assert named == {key: each.default for key, each in registry.settings(part).items()}

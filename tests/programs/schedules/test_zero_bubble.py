@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RecipeError
 from quorate.programs.schedules import parts_by_rank
-from quorate.programs.schedules.zero_bubble import seconds, zero_bubble
+from quorate.programs.schedules.zero_bubble import zero_bubble
 from tests.programs.schedules.playing import COSTS, SIZES, in_memory, lists, play
 
 
@@ -36,7 +36,9 @@ def test_one_part_a_rank_takes_any_number_of_micro_batches_and_the_formula_holds
     single = partial(zero_bubble, parts=1)
     assert parts_by_rank(single, p) == [(rank,) for rank in range(p)]
     assert max(in_memory(lists(single, p, m))) <= min(p, m)
-    assert seconds(p, m, *costs, parts=1) == pytest.approx(play(lists(single, p, m), *costs), abs=1e-9)
+    forward, inputs, _ = costs
+    idle = (p - 1) * (forward + inputs) - (min(m, p) - 1) * min(costs)
+    assert play(lists(single, p, m), *costs) == pytest.approx(m * sum(costs) + idle, abs=1e-9)
 
 
 def test_refuses_a_rank_without_parts_and_rounds_that_are_not_full():

@@ -5,9 +5,9 @@ import torch
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns.tables import read_rows
-from quorate.tasks.language.documents import read_documents
 from quorate.tasks.table import table
 from tests.tasks.data_gate.sites import names_of, ward, write
+from tests.tasks.language.whole_documents import read_documents
 
 
 def test_the_nearest_file_decides_each_column(tmp_path):

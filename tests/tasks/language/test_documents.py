@@ -22,6 +22,7 @@ from quorate.tasks.language.tokens import Bytes, Pretrained
 from quorate.tasks.language_model import language_model
 from tests.tasks.data_gate.sites import load_guarded
 from tests.tasks.language.vocabularies import KINDS, build_tokenizer
+from tests.tasks.language.whole_documents import read_documents
 
 USER, ANSWER = {"role": "user", "content": "Hi"}, {"role": "assistant", "content": "None"}
 CHAT = "user\nHi<end>assistant\n[None<end>]"
@@ -240,7 +241,7 @@ RUSSIAN = "Привет мир"
 )
 def test_a_plain_file_that_may_be_misread_has_a_note(tmp_path, raw, text, note):
     (tmp_path / "a.txt").write_bytes(raw)
-    (found,), (said,) = documents.read_documents(tmp_path, "a.txt", "text", "")
+    (found,), (said,) = read_documents(tmp_path, "a.txt", "text", "")
     assert found.content == text
     assert note in said
     assert "`a.txt`" in said

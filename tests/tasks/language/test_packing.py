@@ -1,8 +1,9 @@
 import torch
 
 from quorate.tasks.language.model import Gpt
-from quorate.tasks.language.packing import pack_documents, truncate_documents, unpack
+from quorate.tasks.language.packing import unpack
 from quorate.tasks.language.tokens import Piece
+from tests.tasks.language.packed_pieces import pack_documents, truncate_documents
 
 
 def test_each_token_but_the_first_of_a_document_is_learnt_once():

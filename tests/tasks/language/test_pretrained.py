@@ -7,11 +7,11 @@ from safetensors.torch import load_file
 import quorate
 from quorate.core.errors import RecipeError, RunError
 from quorate.runs import final_model
-from quorate.tasks.language.packing import pack_documents
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
 from quorate.tasks.language.rows import Cache, Part
 from quorate.tasks.language.tokens import Piece
 from tests.tasks.language.models import tiny
+from tests.tasks.language.packed_pieces import pack_documents
 
 RECIPE = {
     "workers": 2,

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from quorate.core.errors import DataError
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.vertical.binned import BinnedColumns
-from quorate.tasks.vertical.encoding import encode_cells, fit_encoding
+from quorate.tasks.vertical.encoding import fit_encoding
+from tests.tasks.vertical.cells import encode_cells
 
 PATH = Path("bank.csv")
 
