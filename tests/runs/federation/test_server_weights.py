@@ -69,7 +69,7 @@ def test_a_server_without_weights_is_named_as_the_cause(tmp_path):
         async with lab(tmp_path, of_server, create_identities(tmp_path, 3)) as it:
             await receive_weights(of_server.with_task({"weights": "absent"}), it.identity(0), tmp_path, 30, print)
 
-    with pytest.raises(RunError, match="the server sends none"):
+    with pytest.raises(RunError, match="the server's recipe has none"):
         asyncio.run(main())
 
 

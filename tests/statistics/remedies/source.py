@@ -23,7 +23,7 @@ SOURCES = (
 )
 _IMPERATIVE = re.compile(
     r"(?:^|[:,;] )(?:and |or |else )?(?:add|ask|change|check|choose|correct|exclude|fill|fit|give|include|leave|let"
-    r"|limit|list|lower|map|merge|move|name|put|raise|remove|select|set|start|try|upgrade|use|write) (?!of |is )"
+    r"|limit|list|lower|map|merge|move|name|put|raise|remove|run|select|set|start|try|upgrade|use|write) (?!of |is )"
     r"|needs more people|needs the rule|a study with the program",
     re.IGNORECASE,
 )

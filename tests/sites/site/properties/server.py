@@ -70,7 +70,7 @@ class Server:
         self.messages.append(("question", question))
         self._questions += 1
         self.columns = question["own"]
-        return self._answer(question).model_dump_json().encode()
+        return protocol.stamp(self._answer(question))
 
     def _answer(self, question):
         script, self._is_counting = self._script, False
