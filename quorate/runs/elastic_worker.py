@@ -36,7 +36,7 @@ from quorate.runs._elastic_task import load_elastic_training as load_elastic_tra
 from quorate.runs._finishing import FINISHING
 from quorate.runs.open_run import OpenRun, Records, build_program, build_run_exchange
 from quorate.runs.recipe._partitions import divides_at_random
-from quorate.runs.recipe.recipe import Recipe, parse
+from quorate.runs.recipe.recipe import Recipe, parse, translate_old_keys
 
 _MAX_STATE, _MAX_STATE_EXTRA = 64, 16 << 20  # the largest state of a member: a multiple of the parameters, plus bytes
 _STALL, _STATE, _SLOWEST = 5.0, 4, 1e6  # seconds; a usual state over the parameters; bytes per second of a slow link
@@ -89,7 +89,8 @@ class ElasticMember:
         try:
             run = json.loads(store.get("run"))
             self.where, facts, text = Path(run["folder"]), json.loads(run["run.json"]), str(run["recipe.toml"])
-            self.recipe = parse(text, str(facts["recipe"]), Path(facts["recipe_folder"]))
+            name = str(facts["recipe"])
+            self.recipe = parse(translate_old_keys(text, name), name, Path(facts["recipe_folder"]))
             self.recipe = run_folder.with_original_loading(self.recipe, self.where, facts)
             data = data or (Path(facts["data"]) if facts["data"] else None)
             initial, self._token = bool(run["first"]), facts["token"]

@@ -26,7 +26,7 @@ from tests.tasks.vertical.parties import PARTIES, write_tables
 def run(tmp_path_factory):
     """A federation of digits whose clients have models of their own."""
     where = tmp_path_factory.mktemp("ditto")
-    changes = {"algorithm": {"name": "ditto", "pull": 0.1}, "comparison": {"alone": False, "pooled": False}}
+    changes = {"algorithm": {"name": "ditto", "pull": 0.1}, "comparison": {"local_only": False, "pooled": False}}
     runs.simulate(load(write_federated(where, changes)), 12, where / "run")
     return where / "run"
 
@@ -269,7 +269,7 @@ def test_a_run_that_has_not_ended_has_no_model(tmp_path, monkeypatch, capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["missing", "shape", "extra", "cut"])
 def test_parameters_of_another_model_are_refused(tmp_path, change):
-    recipe = write_federated(tmp_path, {"comparison": {"alone": False, "pooled": False}, "program": {"rounds": 1}})
+    recipe = write_federated(tmp_path, {"comparison": {"local_only": False, "pooled": False}, "program": {"rounds": 1}})
     runs.simulate(load(recipe), 12, tmp_path / "run")
     path = tmp_path / "run" / "parameters.safetensors"
     held = load_file(path)

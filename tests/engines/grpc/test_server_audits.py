@@ -40,7 +40,7 @@ def chosen() -> Recipe:
 
 def serve(where: Path, identities: Path, port: int) -> None:
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)
-    asyncio.run(run_server(where, chosen(), ServerIdentity.load(identities), f"127.0.0.1:{port}", divided=True))
+    asyncio.run(run_server(where, chosen(), ServerIdentity.load(identities), f"127.0.0.1:{port}", partitioned=True))
 
 
 def join(bundle: Path, home: Path, number: int, port: int) -> None:

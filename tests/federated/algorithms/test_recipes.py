@@ -30,7 +30,7 @@ def test_each_algorithm_has_a_recipe_of_its_name():
 def test_it_runs_on_the_simulator(name, tmp_path):
     tables = tomllib.loads((FOLDER / f"{name}.toml").read_text())
     tables["program"]["rounds"] = 3
-    read = recipe.resolve(tables | {"comparison": {"alone": False, "pooled": False}}, name, FOLDER)
+    read = recipe.resolve(tables | {"comparison": {"local_only": False, "pooled": False}}, name, FOLDER)
     result = run.simulate(read, read.workers, tmp_path / "run")
     assert result["steps"] == 3
     assert result["loss"] < 2.5

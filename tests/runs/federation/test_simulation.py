@@ -71,7 +71,7 @@ def test_a_run_that_is_killed_during_the_comparison_is_resumed(tmp_path, piece, 
 
 @pytest.mark.integration
 def test_clients_can_be_evaluated_during_the_run(tmp_path):
-    recipe = write_federated(tmp_path, {"comparison": {"during": True, "alone": False, "pooled": False}})
+    recipe = write_federated(tmp_path, {"comparison": {"during": True, "local_only": False, "pooled": False}})
     simulated(tmp_path / "run", recipe)
     measured = [line["clients_worst_decile"] for line in metrics(tmp_path / "run") if "clients_worst_decile" in line]
     assert len(measured) == 3
