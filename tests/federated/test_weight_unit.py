@@ -185,7 +185,7 @@ def test_a_round_restarts_if_it_needs_a_client_that_is_too_large(tmp_path, monke
 
 
 @pytest.mark.slow
-def test_the_capped_update_of_an_older_client_is_rejected(tmp_path, monkeypatch):
+def test_an_update_with_a_capped_weight_is_rejected(tmp_path, monkeypatch):
     def capped(protected, numbers, request):
         return 1.0 if numbers["samples"] == 23 else numbers["samples"] / request.numbers[UNIT]
 

@@ -105,7 +105,7 @@ def train(folder, server_recipe):
 
 
 @pytest.mark.integration
-def test_clients_follow_a_server_of_an_earlier_release_and_say_so(tmp_path, openfhe, without_reports):  # noqa: F811
+def test_clients_follow_a_server_with_openfhe_and_say_so(tmp_path, openfhe, without_reports):  # noqa: F811
     new, log = train(tmp_path / "new", make_recipe())
     assert not any("OpenFHE" in line for line in log)
     old, log = train(tmp_path / "old", replace(make_recipe(), old_reading=True))
@@ -114,7 +114,7 @@ def test_clients_follow_a_server_of_an_earlier_release_and_say_so(tmp_path, open
 
 
 @pytest.mark.integration
-def test_a_server_with_seal_refuses_a_client_of_an_earlier_release(tmp_path, monkeypatch):
+def test_a_server_with_seal_refuses_a_client_without_it(tmp_path, monkeypatch):
     monkeypatch.setattr(client, "add_library", lambda runtime, *others: runtime)
 
     async def main():

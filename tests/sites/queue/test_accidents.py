@@ -308,14 +308,14 @@ def test_an_operator_can_start_a_training_without_a_site_that_has_not_decided(st
     stage.play(script)
 
 
-def test_study_waits_for_a_site_that_is_away_or_holds_it_as_version_0_5_does(stage):
+def test_study_waits_for_a_site_that_is_away_or_holds_it(stage):
     async def script():
         (stage.queue.folder / "study.toml").write_text(STUDY)
         for number in (0, 1):
             await stage.report(number, study="accepted")
         await stage.reaches("study", "waiting", "away: `west`; `quorate federation start")
         assert '"state": "waiting"' in (stage.queue.folder / "queue.json").read_text()
-        held = {stage.server._offers.open["study"].offer.id: Decision(state="refused", why=FIXED_TEXT)}
+        held = {stage.server._offers.open["study"].offer.id: Decision(state="asked", why=FIXED_TEXT)}
         await stage.server.board.answer(2, Report(decisions=held))
         stage.server.board._sites[2].seen = None
         await stage.reaches("study", "waiting", "has to decide at: `west`")

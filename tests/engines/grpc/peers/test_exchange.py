@@ -79,7 +79,7 @@ def test_wrong_chunks_are_never_used_and_the_server_learns_who_sends_them(tmp_pa
 
 
 @pytest.mark.slow
-def test_clients_of_earlier_versions_take_part(tmp_path):
+def test_clients_that_report_no_peer_port_take_part(tmp_path):
     async def main() -> None:
         async with lab(tmp_path, exchanging(3, 2), create_identities(tmp_path, 3)) as it:
             others = [it.join(number) for number in range(2)]
