@@ -7,7 +7,7 @@ from tests.sites.disclosure import studies
 from tests.sites.disclosure.grammar import Grammar
 from tests.sites.disclosure.population import COMMON_MARKS, EARLIER_DEATHS, JOBS, MARKS, SCALES, SPELLS, draw_person
 from tests.sites.disclosure.rows import complete_task
-from tests.sites.disclosure.schema import HAS_PLANS, is_valid, set_any_key
+from tests.sites.disclosure.schema import is_valid, set_any_key
 from tests.sites.disclosure.solvers import bins
 
 _LEFT_SIDES = {"lab": "lab", "virus": "virus", "visits": "visits", "days": "Surv(days, died)"}
@@ -342,5 +342,4 @@ ROUTES = {each.__name__: each for each in _SHARES}
 
 
 def draw_route(chance):
-    route = chance.choices(list(_SHARES), list(_SHARES.values()))[0]
-    return FormulaPairs if route is Plans and not HAS_PLANS else route
+    return chance.choices(list(_SHARES), list(_SHARES.values()))[0]

@@ -13,7 +13,6 @@ from types import NoneType, UnionType
 import pytest
 from pydantic import BaseModel
 
-import quorate
 from quorate.core import registry, settings
 from quorate.core.errors import QuorateError
 from quorate.core.files import parse_toml
@@ -28,7 +27,6 @@ from tests.sites.disclosure.grammar import Grammar
 from tests.sites.disclosure.population import CATEGORIES, MARKS, SCALES, SITES, Person, draw_others, lay_out
 from tests.sites.disclosure.rows import complete_task
 
-HAS_PLANS = any(Path(quorate.__file__).parent.glob("**/_disclosure/tables/plan.py"))
 _ATTEMPTS = 3
 
 

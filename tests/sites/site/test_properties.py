@@ -5,10 +5,6 @@ its messages must be equal, rest on enough people, and compose to an epsilon wit
 
     QUORATE_CASES=2000 pytest -s tests/sites/site/test_properties.py
     QUORATE_CASES=1 QUORATE_FIRST_SEED=17 pytest tests/sites/site/test_properties.py
-
-To run this test against version 0.3, import its package before pytest adds this folder to the path:
-
-    PYTHONPATH=CHECKOUT python -P -c "import quorate, pytest; pytest.main()" --noconftest THIS_FILE
 """
 
 import math

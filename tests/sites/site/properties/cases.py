@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import tomli_w
 
 from quorate.tasks.readers import census, click_logs
-from tests.sites.site.properties import product, task_settings
+from tests.sites.site.properties import task_settings
 from tests.sites.site.properties.choices import Choices, without_none
 from tests.sites.site.properties.folders import FIXED_COLUMNS, HEADINGS, OTHER_CELLS, Folder
 from tests.sites.site.properties.task_settings import MODELS, TASKS
@@ -71,7 +71,7 @@ def generate(seed):
     folder, rules = _site(draw, task)
     count = draw.one(1, 1, 2, 2, 3) if _limit(rules) else draw.one(1, rare=(2, 3))
     offers = tuple(_offer(draw, folder, rules) for _ in range(count))
-    return Case(seed, folder, {key: each for key, each in rules.items() if key not in product.NEW_RULES}, offers)
+    return Case(seed, folder, rules, offers)
 
 
 def _limit(rules):

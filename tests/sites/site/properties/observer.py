@@ -10,7 +10,6 @@ from quorate.tasks.columns import counting
 from quorate.training.gradient import Gradient
 from quorate.training.training import Training
 from tests.sites.site.properties.formats import FIRST_LETTER, MARKERS
-from tests.sites.site.properties.product import IS_0_3
 
 
 @dataclass
@@ -56,9 +55,9 @@ class Observer:
         before_each_call(patch, Data, "take", self._take)
         before_each_call(patch, counting, "count_rows", self._counts)
         before_each_call(patch, ProtectedUpdates, "protect", self._protect)
-        if not IS_0_3:  # coarsened rows would lose the markers that tell people apart
-            patch.setattr("quorate.sites._disclosure.training.model_inputs._write_rows", lambda data, rows: data)
-            before_each_call(patch, counting, "coarsen_columns", self._counts)
+        # Coarsened rows would lose the markers that tell people apart.
+        patch.setattr("quorate.sites._disclosure.training.model_inputs._write_rows", lambda data, rows: data)
+        before_each_call(patch, counting, "coarsen_columns", self._counts)
         local = Client.local
 
         def observed_local(client, *arguments, **named):
@@ -94,7 +93,7 @@ class Observer:
             self.used.evaluated.update(self._people(data.x[indices]))
 
     def _counts(self, columns, agreed):
-        if not IS_0_3 and all(each.origins is None for each in columns.values()):
+        if all(each.origins is None for each in columns.values()):
             return  # stand-ins, whose rows were observed before they were coarsened
         self.used = Used(counted=Counter(columns["age"].values.to_list() if columns.has("age") else ()))
 

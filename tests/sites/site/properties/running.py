@@ -21,7 +21,11 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from quorate.core import keys
 from quorate.engines.grpc import client
-from tests.sites.site.properties import pretrained, product
+from quorate.network.identity import provisioning
+from quorate.sites.site import work
+from quorate.sites.site.rules import load as load_rules
+from quorate.sites.site.site import Training, now
+from tests.sites.site.properties import pretrained
 from tests.sites.site.properties.cases import Offer
 from tests.sites.site.properties.observer import Observer, before_each_call
 from tests.sites.site.properties.server import Server
@@ -57,9 +61,9 @@ class Bench:
 
     def __init__(self, folder):
         self._folder = folder
-        product.provisioning.init(folder / "federation")
-        bundle = product.provisioning.invite(folder / "federation", "site").bundle
-        self._place = product.work.Place(bundle, folder / "home", folder / "data")
+        provisioning.init(folder / "federation")
+        bundle = provisioning.invite(folder / "federation", "site").bundle
+        self._place = work.Place(bundle, folder / "home", folder / "data")
 
     def run(self, case, variant):
         """Return the outcomes of a case's trainings at a new site; both variants have the same paths."""
@@ -75,7 +79,7 @@ class Bench:
             torch.manual_seed(case.seed)  # dropout in DP-SGD draws from it
             patch.chdir(self._folder)
             patch.setattr(os, "fsync", lambda file: None)
-            patch.setattr(product.work, "log_to_stderr", lambda text: None)
+            patch.setattr(work, "log_to_stderr", lambda text: None)
             _seed_system_randomness(patch, case.seed)
             observer = Observer(case.folder.task, patch)
             return [self._train(case, number, observer) for number in range(len(case.offers))]
@@ -83,7 +87,7 @@ class Bench:
     def _load(self, rules):
         path = self._folder / "rules.toml"
         path.write_text(tomli_w.dumps(rules))
-        return product.rules.load(path)
+        return load_rules(path)
 
     def _train(self, case, number, observer):
         """Do what a site that attends does with an offer."""
@@ -92,7 +96,7 @@ class Bench:
         lax = {key: each for key, each in case.rules.items() if key not in _TIGHTENED}
         earlier = self._load(lax) if offer.tightened else rules
         site.recipe(id).write_text(tomli_w.dumps(offer.recipe))
-        site.save(product.site.Training(id=id, name=f"training-{number}", offered=product.site.now()))
+        site.save(Training(id=id, name=f"training-{number}", offered=now()))
 
         def report():
             training = site.load(id)
@@ -108,16 +112,16 @@ class Bench:
 
         crashes = []
         with _opened_files(place.data, self._folder / "models") as opened:
-            in_process(lambda: product.work.decide(place, id, earlier))
+            in_process(lambda: work.decide(place, id, earlier))
         if report().state == "asked":
             site.decide(id, refuse=False, who="a person")
             if site.load(id).state == "offered":
-                in_process(lambda: product.work.decide(place, id, earlier))
+                in_process(lambda: work.decide(place, id, earlier))
         if (training := report()).state == "accepted":
-            training.state, training.started = "training", product.site.now()
+            training.state, training.started = "training", now()
             site.save(training)
             with _connected(server):
-                in_process(lambda: asyncio.run(product.work.take_part(place, id, rules)))
+                in_process(lambda: asyncio.run(work.take_part(place, id, rules)))
             if server.error is not None:
                 raise server.error
         training, read_early = report(), sorted(opened) if rules.approve == "ask" else []
