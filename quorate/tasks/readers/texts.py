@@ -26,18 +26,16 @@ def detect_encoding(file: BinaryIO) -> str:
 
 
 def detect_8_bit_encoding(file: BinaryIO) -> str:
-    """Return `UTF_8` if charset-normalizer finds it in all lines of a file, and otherwise `WINDOWS`."""
-    for piece in read_pieces(file):
-        if piece.isascii():  # which both encodings write alike
-            continue
-        from charset_normalizer import from_bytes
+    """Return `UTF_8` if Python's codec can decode a whole file, and otherwise `WINDOWS`.
 
-        # By default, the library also rates how much some chunks look like prose. For short tables, it then takes valid
-        # UTF-8 for Windows-1252, or finds no encoding. With a chunk of one byte, only valid decoding counts.
-        found = from_bytes(piece, steps=1, chunk_size=1, cp_isolation=["utf_8", WINDOWS], preemptive_behaviour=False)
-        best = found.best()
-        if best is None or best.encoding != "utf_8":
-            return WINDOWS
+    Libraries that guess an encoding misread ordinary tables in UTF-8: chardet one whose first column is `BMI`, and
+    charset-normalizer many short ones.
+    """
+    try:
+        for piece in read_pieces(file):
+            piece.decode()
+    except UnicodeDecodeError:
+        return WINDOWS
     return UTF_8
 
 

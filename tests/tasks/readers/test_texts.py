@@ -27,9 +27,10 @@ def test_a_short_table_has_the_letters_that_were_written(tmp_path, encoding):
         assert read_names(tmp_path / "a.csv", f"name,age\n{word},5\n".encode(encoding)) == [word]
 
 
-def test_the_first_character_does_not_decide_against_utf8():
-    for first in map(chr, [*range(1, 256), 0x20AC, 0x6771, 0x1F600]):
-        assert detect_encoding(io.BytesIO(f"{first}ü".encode())) == "utf-8-sig"
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_the_first_characters_do_not_decide_against_utf8(encoding):
+    for first in ["BMI", "ID3", *map(chr, [*range(1, 256), 0x20AC, 0x6771, 0x1F600])]:
+        assert detect_encoding(io.BytesIO(f"{first}ü".encode(encoding))) == "utf-8-sig"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
