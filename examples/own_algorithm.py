@@ -3,7 +3,7 @@
 Each client starts between the server's parameters and its own last ones.
 
 An algorithm must not modify its arguments or keep state on `self`, and takes random numbers only from `local.rand`.
-`quorate/federated/algorithms/_properties.py` lists the properties that it can declare, such as for DP-SGD.
+`quorate/federated/algorithms/common/properties.py` lists the properties that it can declare, such as for DP-SGD.
 """
 
 from __future__ import annotations

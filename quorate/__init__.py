@@ -17,22 +17,7 @@ if TYPE_CHECKING:
     from quorate.api import sweep as sweep
     from quorate.engines.processes.process_group import group as group
     from quorate.exchange.exchange import Exchange as Exchange
-    from quorate.loops._columns.prepared import PreparedColumns as PreparedColumns
-    from quorate.loops._log import log as log
-    from quorate.loops._loop import Loop as Loop
-    from quorate.loops._losses.watch import set_denominator as set_denominator
-    from quorate.loops._parties.metrics import pool_metrics as pool_metrics
-    from quorate.loops._parties.predictions import Auc as Auc
-    from quorate.loops._parties.predictions import Calibration as Calibration
-    from quorate.loops._parties.predictions import CIndex as CIndex
-    from quorate.loops._parties.predictions import ConfusionMatrix as ConfusionMatrix
-    from quorate.loops._prepare_columns import prepare_columns as prepare_columns
-    from quorate.loops._privacy.guarantee import DifferentialPrivacy as DifferentialPrivacy
-    from quorate.loops._start import finish as finish
-    from quorate.loops._start import start as start
-    from quorate.loops._work.split_step import split_step as split_step
-    from quorate.loops._work.split_work import split_work as split_work
-    from quorate.loops._work.weights import iteration_weight as iteration_weight
+    from quorate.loops.columns.prepared import PreparedColumns as PreparedColumns
     from quorate.loops.ddp.ddp_hook import ddp_hook as ddp_hook
     from quorate.loops.ddp.overlap import Overlap as Overlap
     from quorate.loops.ddp.overlap_tuning import Tuning as Tuning
@@ -40,6 +25,21 @@ if TYPE_CHECKING:
     from quorate.loops.group.split_batches import split_batches as split_batches
     from quorate.loops.group.training_loop import DistributedLoop as DistributedLoop
     from quorate.loops.group.training_loop import Driven as Driven
+    from quorate.loops.log import log as log
+    from quorate.loops.loop import Loop as Loop
+    from quorate.loops.losses.watch import set_denominator as set_denominator
+    from quorate.loops.parties.metrics import pool_metrics as pool_metrics
+    from quorate.loops.parties.predictions import Auc as Auc
+    from quorate.loops.parties.predictions import Calibration as Calibration
+    from quorate.loops.parties.predictions import CIndex as CIndex
+    from quorate.loops.parties.predictions import ConfusionMatrix as ConfusionMatrix
+    from quorate.loops.prepare_columns import prepare_columns as prepare_columns
+    from quorate.loops.privacy.guarantee import DifferentialPrivacy as DifferentialPrivacy
+    from quorate.loops.start import finish as finish
+    from quorate.loops.start import start as start
+    from quorate.loops.work.split_step import split_step as split_step
+    from quorate.loops.work.split_work import split_work as split_work
+    from quorate.loops.work.weights import iteration_weight as iteration_weight
     from quorate.runs.result import Run as Run
     from quorate.runs.run import run as run
     from quorate.runs.trackers import Tracker as Tracker
@@ -55,24 +55,24 @@ pickled_paths.install()
 # A script may load a checkpoint, and with it a loop's clock, before it first calls Quorate.
 call_after_import(
     "torch.distributed.checkpoint",
-    lambda _: import_module("quorate.loops.script._distributed_checkpoints").adapt_loading(),
+    lambda _: import_module("quorate.loops.script.distributed_checkpoints").adapt_loading(),
 )
 
 __version__ = VERSION
 
 _PUBLIC = {
-    "Auc": "loops._parties.predictions",
-    "CIndex": "loops._parties.predictions",
-    "Calibration": "loops._parties.predictions",
-    "ConfusionMatrix": "loops._parties.predictions",
+    "Auc": "loops.parties.predictions",
+    "CIndex": "loops.parties.predictions",
+    "Calibration": "loops.parties.predictions",
+    "ConfusionMatrix": "loops.parties.predictions",
     "Data": "tasks",
-    "DifferentialPrivacy": "loops._privacy.guarantee",
+    "DifferentialPrivacy": "loops.privacy.guarantee",
     "DistributedLoop": "loops.group.training_loop",
     "Driven": "loops.group.training_loop",
     "Exchange": "exchange.exchange",
-    "Loop": "loops._loop",
+    "Loop": "loops.loop",
     "Overlap": "loops.ddp.overlap",
-    "PreparedColumns": "loops._columns.prepared",
+    "PreparedColumns": "loops.columns.prepared",
     "Run": "runs.result",
     "Task": "tasks",
     "Tracker": "runs.trackers",
@@ -80,22 +80,22 @@ _PUBLIC = {
     "compare": "api",
     "ddp_hook": "loops.ddp.ddp_hook",
     "distributed": "loops.distributed",
-    "finish": "loops._start",
+    "finish": "loops.start",
     "group": "engines.processes.process_group",
-    "iteration_weight": "loops._work.weights",
+    "iteration_weight": "loops.work.weights",
     "load": "api",
-    "log": "loops._log",
+    "log": "loops.log",
     "own_training": "tasks.own_training",
-    "pool_metrics": "loops._parties.metrics",
-    "prepare_columns": "loops._prepare_columns",
+    "pool_metrics": "loops.parties.metrics",
+    "prepare_columns": "loops.prepare_columns",
     "resume": "api",
     "run": "runs.run",
-    "set_denominator": "loops._losses.watch",
+    "set_denominator": "loops.losses.watch",
     "simulate": "api",
     "split_batches": "loops.group.split_batches",
-    "split_step": "loops._work.split_step",
-    "split_work": "loops._work.split_work",
-    "start": "loops._start",
+    "split_step": "loops.work.split_step",
+    "split_work": "loops.work.split_work",
+    "start": "loops.start",
     "sweep": "api",
 }
 """The module that defines each public name. Names are imported on first use, because importing torch takes seconds."""

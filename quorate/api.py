@@ -16,8 +16,8 @@ from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Never
 
-from quorate.core._own_inputs import protect_inputs, require_expendable
 from quorate.core.errors import RecipeError
+from quorate.core.own_inputs import protect_inputs, require_expendable
 from quorate.runs import run_folder
 from quorate.runs.progress import in_notebook, is_interactive, progress_bar, write_line
 from quorate.runs.recipe.given import OF_A_MODEL, Described, build_recipe_source

@@ -11,7 +11,7 @@ import pytest
 import torch
 from hypothesis import settings
 
-from quorate.engines import _aliasing_switch
+from quorate.engines import aliasing_switch
 from quorate.runs import run_folder
 from quorate.runs.run_folder import write_report
 from tests import copies
@@ -59,7 +59,7 @@ def plain_environment() -> Iterator[None]:
         changed.chdir(ROOT)
         changed.setenv("QUORATE_EXPERIMENTS", "0")  # most trainings of tests are too short to learn anything
         changed.setenv("QUORATE_VERBOSE", "1")  # tests read the settings that scripts print
-        changed.setenv(_aliasing_switch.SWITCH, os.environ.get(_aliasing_switch.SWITCH, "1"))
+        changed.setenv(aliasing_switch.SWITCH, os.environ.get(aliasing_switch.SWITCH, "1"))
         for name in ("COLUMNS", "LINES", "FORCE_COLOR", "NO_COLOR", "RANK", "LOCAL_RANK", "WORLD_SIZE"):
             changed.delenv(name, raising=False)
         for name in ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy", "no_proxy"):
@@ -85,7 +85,7 @@ def default_output(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def shared_tensors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulations check aliasing only if asked: for tests of the checker, and of the memory that sharing saves."""
-    monkeypatch.delenv(_aliasing_switch.SWITCH)
+    monkeypatch.delenv(aliasing_switch.SWITCH)
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ _PRELOADED = [
     *("quorate.cli.commands", "quorate.runs.run", "quorate.runs.process_worker", "quorate.runs.final_model"),
     *("quorate.runs.federation.roles", "quorate.runs.federation.local", "quorate.serving.endpoint.roles"),
     *("quorate.runs.elastic_worker", "quorate.runs.elastic_coordinator", "quorate.engines.local_training.process_pool"),
-    *("quorate.loops.distributed", "quorate.loops._federation.worker.loop", "quorate.loops._federation.server.server"),
+    *("quorate.loops.distributed", "quorate.loops.federation.worker.loop", "quorate.loops.federation.server.server"),
     *("sklearn.datasets", "tensorboardX", "torch.distributed.launcher.api", "torch._dynamo"),
     *("pytest", "tests.tiny", "tests.engines.federation_lab"),
     *("plotly.graph_objs._figure", "plotly.graph_objs._scatter", "plotly.subplots"),

@@ -11,7 +11,7 @@ import torch
 
 from quorate.core.prng import Rand
 from quorate.exchange.exchange import Exchange
-from quorate.programs._auto.simulated_script import SimulatedScript, run_script
+from quorate.programs.auto_choice.simulated_script import SimulatedScript, run_script
 from quorate.programs.streaming_sgd import streaming_sgd
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid

@@ -14,7 +14,7 @@ from jinja2 import UndefinedError
 from plotly.offline import get_plotlyjs
 
 import quorate
-from quorate.runs.report import _officer_page as officer
+from quorate.runs.report import officer_page as officer
 from quorate.runs.report.markup import render
 from tests.pages import PAGES
 

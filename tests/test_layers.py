@@ -16,23 +16,23 @@ import quorate
 
 ROOT = Path(quorate.__file__).parent
 MAY_LOOP = (
-    "runs/federation/_server_weights.py",
+    "runs/federation/server_weights.py",
     "network/",
     "engines/grpc/",
-    "runs/federation/_run_rules.py",
+    "runs/federation/run_rules.py",
     "runs/federation/client.py",
     "runs/federation/common_task.py",
     "runs/federation/local.py",
     "runs/federation/operators.py",
     "runs/federation/relayed/relayed_server.py",
     "runs/federation/server.py",
-    "loops/_federation/preparation/",
-    "loops/_federation/server/connections.py",
-    "loops/_federation/server/enrolment.py",
-    "loops/_federation/worker/link.py",
-    "loops/_federation/server/rounds.py",
-    "loops/_federation/server/server.py",
-    "loops/_federation/session.py",
+    "loops/federation/preparation/",
+    "loops/federation/server/connections.py",
+    "loops/federation/server/enrolment.py",
+    "loops/federation/member/link.py",
+    "loops/federation/server/rounds.py",
+    "loops/federation/server/server.py",
+    "loops/federation/session.py",
     "serving/language/endpoint.py",
     "sites/protocol.py",
     "sites/queue/",
@@ -45,10 +45,10 @@ MAY_WAIT = (
     *MAY_LOOP,
     "programs/",
     "engines/",
-    "loops/_federation/parties/sums.py",
-    "loops/_federation/parties/validator.py",
-    "loops/_federation/parties/worker.py",
-    "loops/_federation/worker/departure.py",
+    "loops/federation/parties/sums.py",
+    "loops/federation/parties/validator.py",
+    "loops/federation/parties/worker.py",
+    "loops/federation/worker/departure.py",
     "loops/ddp/",
     "loops/group/",
     "exchange/collectives/",
@@ -58,8 +58,8 @@ MAY_WAIT = (
     "exchange/codecs/power_sgd.py",
     "exchange/exchange.py",
     "federated/__init__.py",
-    "federated/_last_model.py",
-    "federated/_scoring.py",
+    "federated/last_model.py",
+    "federated/scoring.py",
     "federated/client_manager.py",
     "federated/encrypted_proofs/rounds.py",
     "federated/validation/fold_server.py",
@@ -80,7 +80,7 @@ MAY_SEED = (
     "core/global_generators.py",
     "tasks/data/samples.py",
     "tasks/units/__init__.py",
-    "loops/script/_generators.py",
+    "loops/script/generators.py",
 )
 
 
@@ -181,7 +181,7 @@ def test_programs_use_no_engine_clock_or_global_rng():
             ("exchange/topologies/", "training/sync_periods/", "tasks/partitions/"),
             ("quorate.engines", "quorate.programs", "quorate.exchange.exchange"),
         ),
-        ("loops/_federation/worker/", ("quorate.loops._federation.server",)),
+        ("loops/federation/worker/", ("quorate.loops.federation.server",)),
         ("tasks/", ("quorate.engines", "quorate.programs", "quorate.exchange.exchange", "quorate.training.training")),
         (
             "exchange/exchange.py",
@@ -202,13 +202,13 @@ def test_imports_point_one_way(prefixes, forbidden):
 
 
 def test_the_transports_of_loops_are_apart_and_nothing_shared_imports_them():
-    group, federation = "quorate.loops.group", "quorate.loops._federation"
-    shared = ("script", "_source", "_losses", "_step", "_work", "_node", "_parties", "_columns", "_privacy")
+    group, federation = "quorate.loops.group", "quorate.loops.federation"
+    shared = ("script", "source", "losses", "step", "work", "node", "parties", "columns", "privacy")
     assert {Path(file).parts[1] for file in parse_package() if Path(file).match("loops/*/__init__.py")} == {
         *shared,
-        *("group", "_federation", "ddp"),
+        *("group", "federation", "ddp"),
     }
-    assert offenders("loops/_federation/", (group,)) == []
+    assert offenders("loops/federation/", (group,)) == []
     assert offenders("loops/group/", (federation,)) == []
     assert offenders(tuple(f"loops/{each}/" for each in shared), (group, federation, "quorate.loops.ddp")) == []
 
@@ -241,15 +241,15 @@ def test_no_class_of_loops_has_more_than_30_attributes():
         for node in ast.walk(tree)
         if isinstance(node, ast.ClassDef)
     }
-    assert sizes["loops/_step/step.py", "Step"] > 5
+    assert sizes["loops/step/step.py", "Step"] > 5
     assert {name: size for name, size in sizes.items() if size > 30} == {}
 
 
 def test_the_report_reads_folders_only():
     own = (
         "quorate.runs.report",
-        "quorate.core._own_inputs",
-        "quorate.core._run_facts",
+        "quorate.core.own_inputs",
+        "quorate.core.run_facts",
         "quorate.core.errors",
         "quorate.core.extras",
         "quorate.core.jsonl",
@@ -303,7 +303,7 @@ def test_nothing_is_unpickled_or_evaluated():
         ("runs/recipe/handover.py", "cloudpickle"),
     ]
     loading = [file for file, tree in parse_package().items() if names(tree) & {"eval", "exec", "torch.load"}]
-    assert loading == ["loops/script/_held_saves.py"]  # which gives a script's own call the file that it has saved
+    assert loading == ["loops/script/held_saves.py"]  # which gives a script's own call the file that it has saved
     allowing = [
         file
         for file, tree in parse_package().items()
@@ -417,7 +417,7 @@ FEATURES = (
     *("runs.resuming.divided_resizing", "runs.elastic_coordinator", "runs.elastic_simulation", "runs.elastic_worker"),
     *("runs.federation", "runs.flower", "runs.layer_division", "runs.model_parts", "runs.pipelines"),
     *("runs.privacy_ledger", "runs.proofs", "runs.recipe.readers", "runs.recipe.untrusted_recipe"),
-    *("runs.report.federation", "runs._elastic_task", "runs.report.rounds"),
+    *("runs.report.federation", "runs.elastic_task", "runs.report.rounds"),
 )
 """Modules of single features, below `quorate`."""
 COMPONENTS = (
@@ -443,7 +443,7 @@ def is_general(file: str) -> bool:
     module = ".".join(("quorate", *Path(file).with_suffix("").parts))
     if file.startswith(COMPONENTS) and not file.endswith("__init__.py"):
         return False
-    of_runs = file.startswith(("runs/_preparation/", "runs/recipe/", "runs/report/", *COMPONENTS)) or Path(
+    of_runs = file.startswith(("runs/preparation/", "runs/recipe/", "runs/report/", *COMPONENTS)) or Path(
         file
     ).parent == Path("runs")
     return (of_runs or file in GENERAL_COMMANDS) and not is_feature(module)
@@ -458,7 +458,7 @@ def test_general_code_imports_no_feature():
 
 
 def test_serving_and_placing_name_no_task():
-    """A file in `serving/endpoint/tasks/` does, which is found by its name."""
+    """A file in `serving/tasks/` does, which is found by its name."""
     general = [
         file
         for file in parse_package()
@@ -466,7 +466,7 @@ def test_serving_and_placing_name_no_task():
     ]
     known = ("quorate.serving.generation", "quorate.serving.language", "quorate.tasks.language")
     found = offenders(tuple(general), known)
-    assert {file for file, _ in found} == {"serving/endpoint/tasks/language_model.py"}
+    assert {file for file, _ in found} == {"serving/tasks/language_model.py"}
 
 
 @pytest.mark.integration

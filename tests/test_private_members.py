@@ -14,11 +14,11 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import quorate
-from quorate.core import _library_versions
-from quorate.core import _torch_internals as internals
+from quorate.core import library_versions
+from quorate.core import torch_internals as internals
 from quorate.core.errors import QuorateError
 from quorate.integrations import lightning_internals
-from quorate.loops.script import _distributed_checkpoints, accelerate_internals, datasets_internals
+from quorate.loops.script import accelerate_internals, datasets_internals, distributed_checkpoints
 from quorate.tasks.models import transformers_internals
 from tests.integrations.in_process import keep_global_state
 
@@ -91,7 +91,7 @@ def test_only_the_files_of_internals_use_private_members_of_other_libraries():
         ("replace_attributes(loop, _broadcast=check)", ["_broadcast"]),
         ("module._parameters", ["_parameters"]),
         ('name.replace("_orig_mod.", "")', ["_orig_mod"]),
-        ("from quorate.loops._start import _begin", []),
+        ("from quorate.loops.start import _begin", []),
         ("step._count, pair._replace(first=1)  # not tensor._version", []),
     ],
 )
@@ -143,14 +143,14 @@ def test_the_loader_of_distributed_checkpoints_is_never_left_unpatched(monkeypat
     module = SimpleNamespace(**vars(load("torch.distributed.checkpoint.state_dict")))
     monkeypatch.delattr(module, name)
     with expect_missing("torch", name):
-        _distributed_checkpoints._adapt_state_dicts(module)
+        distributed_checkpoints._adapt_state_dicts(module)
 
 
 def test_an_export_needs_the_patch_for_recurrent_layers_unless_torch_is_old(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch.export._patches", None)
-    monkeypatch.setattr(_library_versions, "find_version", lambda _: "2.10.0")
+    monkeypatch.setattr(library_versions, "find_version", lambda _: "2.10.0")
     internals.keep_recurrent_loops().close()
-    monkeypatch.setattr(_library_versions, "find_version", lambda _: "2.11.0")
+    monkeypatch.setattr(library_versions, "find_version", lambda _: "2.11.0")
     with expect_missing("torch", "torch.export._patches"):
         internals.keep_recurrent_loops()
 
@@ -219,10 +219,10 @@ def test_lightning_has_its_check_for_sigterm_unless_it_is_old(monkeypatch):
     loop = load("lightning.pytorch.loops.training_epoch_loop")._TrainingEpochLoop(None)
     trainer = SimpleNamespace(fit_loop=SimpleNamespace(epoch_loop=loop))
     monkeypatch.delattr(type(loop), "_broadcast_sigterm_tensor", raising=False)
-    monkeypatch.setattr(_library_versions, "find_version", lambda _: "2.5.1")
+    monkeypatch.setattr(library_versions, "find_version", lambda _: "2.5.1")
     with lightning_internals.replace_sigterm_check(trainer, print):
         assert not hasattr(loop, "_broadcast_sigterm_tensor")
-    monkeypatch.setattr(_library_versions, "find_version", lambda _: "2.5.2")
+    monkeypatch.setattr(library_versions, "find_version", lambda _: "2.5.2")
     with expect_missing("lightning", "_broadcast_sigterm_tensor"):
         lightning_internals.replace_sigterm_check(trainer, print)
 

@@ -44,8 +44,8 @@ from benchmarks.federations.federation_processes import address, start, stop, wi
 from benchmarks.support import network
 from benchmarks.support.figures import data_folder, figure, quartiles, run
 from benchmarks.support.paths import python_command
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.prng import Rand
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.settings import FederationSettings
 from quorate.engines import NullRecorder
 from quorate.engines.grpc.client import FederationClient

@@ -32,8 +32,8 @@ from benchmarks.support.figures import figure, run
 from benchmarks.support.paths import ROOT, python_command
 from quorate.core.messages import size_in_bytes
 from quorate.engines.processes.node import ProcessNode
-from quorate.exchange.codecs._properties import load_cpu_kernels
-from quorate.loops._federation.setup import Settings
+from quorate.exchange.codecs.common.properties import load_cpu_kernels
+from quorate.loops.federation.setup import Settings
 from quorate.network.identity import provisioning
 
 WIDTH, LAYERS, NODES, CYCLES = 1024, 48, 2, 2

@@ -322,7 +322,7 @@ def main() -> None:
         return
     torch.set_num_threads(1)
     os.environ |= QUIET
-    FORKS.set_forkserver_preload(["quorate.serving.language.machines", "quorate.serving.endpoint.start", "__main__"])
+    FORKS.set_forkserver_preload(["quorate.serving.language.machines", "quorate.serving.start", "__main__"])
     netlab, pretrained = network.command(), find_spec("transformers") is not None and find_spec("peft") is not None
     with tempfile.TemporaryDirectory() as folder:
         if pretrained and options.only in (None, "speed"):

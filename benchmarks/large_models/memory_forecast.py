@@ -25,7 +25,7 @@ import torch
 
 from benchmarks.support.figures import figure, run
 from quorate.runs.memory.estimates import MemoryForecast
-from quorate.runs.memory.forecast import forecast_memory
+from quorate.runs.peak_memory.forecast import forecast_memory
 from quorate.runs.recipe.recipe import load
 from quorate.training.model_size import build_without_weights
 

@@ -38,7 +38,7 @@ from quorate.core.keys import Signer
 from quorate.core.messages import Message, size_in_bytes
 from quorate.privacy.homomorphic.helper_process import HelperProcess, connect
 from quorate.privacy.secure_aggregation import Participant, Steps, Upload, Words
-from quorate.privacy.secure_aggregation._masks import add_mask
+from quorate.privacy.secure_aggregation.common.masks import add_mask
 from quorate.privacy.secure_aggregation.homomorphic import Homomorphic
 
 CLIENTS, HOLDERS, THRESHOLD = 10, 5, 3

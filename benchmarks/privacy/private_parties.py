@@ -58,7 +58,7 @@ import quorate
 from benchmarks.support import flamby
 from benchmarks.support.figures import data_folder, figure, run, skip
 from benchmarks.support.forked_machines import Machines
-from quorate.loops._privacy import noisy_gradients
+from quorate.loops.privacy import noisy_gradients
 
 _PARTIES = 8
 _STEPS = 30  # of an epoch of MNIST

@@ -39,7 +39,7 @@ from benchmarks.support.paths import ROOT
 from benchmarks.support.plots import Panel, Series, record_plot
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs import Side, State
-from quorate.exchange.codecs._sparsifier import Sparsifier, count
+from quorate.exchange.codecs.common.sparsifier import Sparsifier, count
 from quorate.exchange.codecs.gaussian_k import GaussianK
 from quorate.exchange.codecs.top_k import TopK
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.exchange.redundancy_codes.cyclic import Cyclic
 from quorate.exchange.redundancy_codes.repetition import Repetition
 from quorate.exchange.replica_votes import digest
-from quorate.programs.redundancy._sliced_decoding import count_committees
+from quorate.programs.redundancy.sliced_decoding import count_committees
 
 
 def seconds(work: Callable[[], object], repeats: int = 3) -> float:

@@ -53,8 +53,8 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
-from quorate.programs._auto.ways import CHOICE, Way
 from quorate.programs.auto import auto
+from quorate.programs.auto_choice.ways import CHOICE, Way
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.runs.recorder import committed_parameters

@@ -41,7 +41,7 @@ from benchmarks.support.ordinary_runs import Job, Runs
 from benchmarks.support.simulated_runs import FAST, STEP_SECONDS, Simulated, SimulatedRuns, Verdict, find_workload
 from benchmarks.support.simulated_scripts import Outcome, simulate
 from benchmarks.support.speed_ups import format_with_range
-from quorate.programs._local_steps.roster import Machine
+from quorate.programs.local_steps.roster import Machine
 from quorate.runs.machine_speed import encoding_factor
 
 EIGHT = (FAST,) * 8

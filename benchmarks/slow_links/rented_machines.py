@@ -32,7 +32,7 @@ import quorate
 from benchmarks.support import labs, rented_lab
 from benchmarks.support.figures import data_folder, figure, run
 from benchmarks.support.second_machine_jobs import LENGTH, TEXT, Gpt, make_schedule, split_rows
-from quorate.programs._rounds.averager import ServerAverager
+from quorate.programs.rounds.averager import ServerAverager
 
 LINK = labs.Link("100mbit", "75ms", 12.5e6, 0.075, "100 Mbit/s, 150 ms round trip")
 KILL_SECONDS = 60.0

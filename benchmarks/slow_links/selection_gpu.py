@@ -16,7 +16,7 @@ from benchmarks.slow_links.selection import BEST, FASTER, RATIO, chooser, number
 from benchmarks.support.figures import figure, quartiles
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs import Codec
-from quorate.exchange.codecs._sparsifier import count
+from quorate.exchange.codecs.common.sparsifier import count
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.one_bit import OneBit
 from quorate.exchange.codecs.sign import Sign

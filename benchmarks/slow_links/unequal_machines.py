@@ -27,7 +27,7 @@ from benchmarks.support.figures import figure, run
 from benchmarks.support.ordinary_runs import Job, Runs
 from benchmarks.support.simulated_runs import FAST, Simulated, SimulatedRuns
 from benchmarks.support.speed_ups import record_speed_up
-from quorate.programs._local_steps.roster import Machine
+from quorate.programs.local_steps.roster import Machine
 
 WORKLOADS = ("ratings", "vae", "characters")
 SIZES = (2, 4, 8, 16)

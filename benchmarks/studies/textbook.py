@@ -47,8 +47,8 @@ import tomli_w
 
 from benchmarks.studies.heart import find_free_port
 from benchmarks.support.figures import data_folder, figure, run, skip
+from quorate.sites.home.site import Site
 from quorate.sites.queue.entries import Queue
-from quorate.sites.site.site import Site
 from quorate.statistics.results import Study, read_study
 
 SITES = ("site-1", "site-2", "site-3", "site-4")

@@ -22,7 +22,7 @@ from torch import Tensor
 from benchmarks.support import ordinary_script, ordinary_workloads
 from benchmarks.support.forked_machines import FORK, Machines
 
-_PRELOADED = ("torch._dynamo", "quorate.programs.auto", "quorate.loops._federation.worker.loop")
+_PRELOADED = ("torch._dynamo", "quorate.programs.auto", "quorate.loops.federation.worker.loop")
 
 
 class Job(NamedTuple):

@@ -18,8 +18,8 @@ from benchmarks.support import ordinary_workloads, panel_workloads, simulated_sc
 from benchmarks.support.forked_machines import FORK
 from benchmarks.support.ordinary_workloads import Workload
 from benchmarks.support.simulated_scripts import Outcome
-from quorate.programs._local_steps.roster import Machine
-from quorate.programs._scaling import constants
+from quorate.programs.local_steps.roster import Machine
+from quorate.programs.scaling import constants
 
 STEP_SECONDS = 0.2
 """Of a machine whose relative time is 1."""

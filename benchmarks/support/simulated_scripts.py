@@ -18,11 +18,11 @@ from quorate.core.prng import Rand
 from quorate.core.trees import branch
 from quorate.engines import NullRecorder
 from quorate.engines.simulator.simulator import Simulator
-from quorate.exchange.encoding import _cpu_kernels
+from quorate.exchange.encoding import cpu_kernels
 from quorate.exchange.exchange import Exchange
-from quorate.programs._auto.ways import CHOICE, Way
-from quorate.programs._local_steps.roster import Machine
 from quorate.programs.auto import auto
+from quorate.programs.auto_choice.ways import CHOICE, Way
+from quorate.programs.local_steps.roster import Machine
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
 from quorate.training.optimizer import Optimizer
@@ -133,7 +133,7 @@ def simulate(
     encoding: float | None = None,
 ) -> Outcome:
     """Train a workload, or a share of its steps, on several machines; `encoding` is that of a `Cluster`."""
-    _cpu_kernels.load()  # which give the same bits sooner
+    cpu_kernels.load()  # which give the same bits sooner
     torch.manual_seed(seed)
     work = kind()
     steps = count_steps(kind, share)

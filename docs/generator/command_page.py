@@ -15,8 +15,8 @@ from annotations import words
 from typer.models import ArgumentInfo, OptionInfo
 
 from quorate.cli import commands
-from quorate.cli._help import list_examples
 from quorate.cli.declarations import GROUPS, declared_commands
+from quorate.cli.help import list_examples
 
 
 def written() -> dict[str, str]:

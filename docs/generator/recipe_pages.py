@@ -17,7 +17,7 @@ from annotations import QUANTITIES, Field, default, fields_of, models_in, quanti
 from quorate.core import cluster, registry, tiers
 from quorate.exchange.codecs import Codec
 from quorate.runs.recipe import cluster_file, recipe, schema
-from quorate.tasks._disclosure.tables.plan import AnalysisPlan
+from quorate.tasks.disclosure.tables.plan import AnalysisPlan
 
 FOLDER = "recipes"
 _SHARED = "Shared settings"

@@ -9,8 +9,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from quorate.analyses._runs import prepare_simulation, warn_of_problem
 from quorate.analyses.experiments.measure import Measure, WithMode, metric_upper_bound
+from quorate.analyses.runs import prepare_simulation, warn_of_problem
 from quorate.core import metrics
 from quorate.core.errors import RecipeError
 from quorate.runs.devices import choose_shared_device

@@ -32,9 +32,9 @@ import torch
 from torch import Tensor, nn
 
 from quorate.analyses.used_files import record_file
-from quorate.core._torch_internals import HOOK_TABLE
 from quorate.core.global_generators import restore, states
 from quorate.core.library_files import is_library_file
+from quorate.core.torch_internals import HOOK_TABLE
 from quorate.core.user_modules import find_user_file
 from quorate.tasks.data.samples import Samples
 from quorate.tasks.models.digests import digest_tensor

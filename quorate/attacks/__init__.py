@@ -289,6 +289,6 @@ def poison(training: Training, adversary: Adversary) -> None:
 
 def _poison_samples(attack: Attack, data: Data, positions: Tensor, classes: int, rand: Rand) -> Data:
     """Return the poisoned samples at `positions` (k,), of data in any form."""
-    from quorate.tasks.data._edited import edit_samples
+    from quorate.tasks.data.edited import edit_samples
 
     return edit_samples(data, positions, lambda own: attack.poisoned(own, classes, rand))

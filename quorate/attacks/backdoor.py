@@ -15,7 +15,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.attacks import AdversaryView, Attack
-from quorate.attacks._statistics import finite_
+from quorate.attacks.common.statistics import finite_
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data

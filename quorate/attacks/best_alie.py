@@ -1,7 +1,7 @@
 """The most harmful ALIE: a line search for z against the known aggregation rule.
 
 Source: Baruch, Baruch and Goldberg, "A little is enough: circumventing defenses for distributed learning", NeurIPS
-2019, for the forged update; the search is described in `quorate.attacks._line_search`.
+2019, for the forged update; the search is described in `quorate.attacks.common.line_search`.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import ClassVar
 from torch import Tensor
 
 from quorate.attacks import AdversaryView
-from quorate.attacks._line_search import SearchingAttack, most_harmful
-from quorate.attacks._statistics import finite_, moments
+from quorate.attacks.common.line_search import SearchingAttack, most_harmful
+from quorate.attacks.common.statistics import finite_, moments
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """The most harmful IPM: a line search for epsilon against the known aggregation rule.
 
 Source: Xie, Koyejo and Gupta, "Fall of empires: breaking Byzantine-tolerant SGD by inner product manipulation", UAI
-2019, for the forged update; the search is described in `quorate.attacks._line_search`.
+2019, for the forged update; the search is described in `quorate.attacks.common.line_search`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from quorate.attacks import AdversaryView
-from quorate.attacks._line_search import SearchingAttack, most_harmful
-from quorate.attacks._statistics import finite_
+from quorate.attacks.common.line_search import SearchingAttack, most_harmful
+from quorate.attacks.common.statistics import finite_
 from quorate.exchange.aggregators.mean import mean
 
 

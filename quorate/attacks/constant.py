@@ -15,7 +15,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.attacks import AdversaryView, Attack
-from quorate.attacks._statistics import clamp_to_dtype
+from quorate.attacks.common.statistics import clamp_to_dtype
 from quorate.core.errors import RecipeError
 
 

@@ -12,7 +12,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from quorate.attacks import AdversaryView
-from quorate.attacks._distance_limit import DistanceLimitedAttack, squared_distances
+from quorate.attacks.common.distance_limit import DistanceLimitedAttack, squared_distances
 
 
 @dataclass(frozen=True)

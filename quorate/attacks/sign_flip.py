@@ -12,7 +12,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from quorate.attacks import AdversaryView, Attack
-from quorate.attacks._statistics import finite_
+from quorate.attacks.common.statistics import finite_
 from quorate.exchange.aggregators.mean import mean
 
 

@@ -65,7 +65,7 @@ def application(*names: str, completion: bool = False) -> typer.Typer:
     """
     import typer
 
-    from quorate.cli._help import use_help_layout
+    from quorate.cli.help import use_help_layout
 
     made = typer.Typer(name="quorate", add_completion=completion, pretty_exceptions_enable=False, help=_ABOUT)
     made.callback()(lambda: None)  # so that a single command keeps its name

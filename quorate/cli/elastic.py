@@ -11,8 +11,8 @@ import typer
 
 from quorate.cli.declarations import Command
 from quorate.cli.runs import log
-from quorate.core._single_run import single_run
 from quorate.core.errors import QuorateError
+from quorate.core.single_run import single_run
 
 
 @Command(quiet=True)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from quorate.cli import _loops
+from quorate.cli import loops
 from quorate.cli.declarations import Command
 from quorate.cli.devices import TrainingDevice, TrainingThreads
 from quorate.cli.federation_attendance import approve, attend, log, report
@@ -195,12 +195,12 @@ def _serve_loops(
 ) -> None:
     """Serve workers that run their own loops, and print the result."""
     require_installed()
-    from quorate.loops._federation import early_end
-    from quorate.loops._federation.server import server
+    from quorate.loops.federation import early_end
+    from quorate.loops.federation.server import server
     from quorate.network.identity.credentials import ServerIdentity
     from quorate.runs.federation.operators import Ports
 
-    show = partial(_loops.show_run, where, page, metrics, hosts, _log)
+    show = partial(loops.show_run, where, page, metrics, hosts, _log)
     with stoppable():
         ports = Ports(address, control)
         result = server.serve(ServerIdentity.load(identity), where, ports, _log, steps, show, is_named)
@@ -302,7 +302,7 @@ def status(
     """Show the progress of a run and the state of its clients."""
     require_installed()
     from quorate.engines.grpc import control_plane
-    from quorate.loops._federation.server.recorded import read_killed_status, read_last_status
+    from quorate.loops.federation.server.recorded import read_killed_status, read_last_status
     from quorate.runs.federation import live_table
 
     if watch and as_json:
@@ -338,7 +338,7 @@ def stop(run: Run = None, control: ControlAddress = None, operator: Bundle = Non
     """Stop a server; `quorate resume RUN` continues its run."""
     require_installed()
     from quorate.engines.grpc import control_plane
-    from quorate.loops._federation.server.recorded import read_last_status
+    from quorate.loops.federation.server.recorded import read_last_status
 
     identity, address = _load_operator(run, control, operator)
     if run is not None and read_last_status(run) is not None:
@@ -348,7 +348,7 @@ def stop(run: Run = None, control: ControlAddress = None, operator: Bundle = Non
     write_output("the server is stopping; `quorate resume RUN` on its machine continues the run")
 
 
-app.command(rich_help_panel=_TRAIN)(_loops.rewind)
+app.command(rich_help_panel=_TRAIN)(loops.rewind)
 
 
 def _load_operator(run: Path | None, control: str | None, operator: Path | None) -> tuple[Any, str | None]:

@@ -116,8 +116,8 @@ def approve(
     ] = False,
 ) -> None:
     """Approve or refuse this site's participation in a training run that is waiting for manual approval."""
-    from quorate.sites.site._promise import read_promise
-    from quorate.sites.site.site import Site
+    from quorate.sites.home.promise import read_promise
+    from quorate.sites.home.site import Site
 
     if withdraw:
         write_output(f"studies in the plan of `{Site(home)._withdraw_plan(training, by).name}` wait for approval again")
@@ -142,8 +142,8 @@ def log(
     as_json: Json = False,
 ) -> None:
     """Show this site's event log, with what each training run asks of the site."""
-    from quorate.sites.site._event_log import format_events, select_events
-    from quorate.sites.site.site import Site
+    from quorate.sites.home.site import Site
+    from quorate.sites.site.event_log import format_events, select_events
 
     site = Site(home)
     events = select_events(site, last, problems)

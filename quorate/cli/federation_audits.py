@@ -29,7 +29,7 @@ def key(
     """Print a client's public key (for `members` and for its auditor), or an auditor's (for `auditors`)."""
     require_installed()
     from quorate.network.identity.credentials import ClientIdentity
-    from quorate.privacy.secure_aggregation._vaults import identity
+    from quorate.privacy.secure_aggregation.common.vaults import identity
     from quorate.runs.federation.auditor_keys import load_auditor_key
     from quorate.runs.federation.home import private_home
 
@@ -70,7 +70,7 @@ def audit(
 ) -> None:
     """Run an auditor, which recomputes updates from copies of the clients' data and reports if they match."""
     require_installed()
-    from quorate.loops._federation.audits.command import audit_script
+    from quorate.loops.federation.audits.command import audit_script
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.network.proxy import use_proxy
     from quorate.network.signals import run_until_signal

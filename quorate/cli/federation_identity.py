@@ -185,7 +185,7 @@ def invite(
 
 
 def _create_secret(folder: Path, name: str, out: Path | None, members: int, days: float) -> None:
-    from quorate.network.identity._shared_secrets import create_secret
+    from quorate.network.identity.shared_secrets import create_secret
 
     path = create_secret(folder, name, out, members, days)
     write_output(f"secret `{name}` lets up to {members} workers at a time join, for {days:g} days: {path}")
@@ -239,8 +239,8 @@ def revoke(folder: Folder, name: Named) -> None:
     """
     require_installed()
     from quorate.network.identity import client_registry, provisioning
-    from quorate.network.identity._shared_secrets import withdraw_secret
     from quorate.network.identity.client_registry import FILE
+    from quorate.network.identity.shared_secrets import withdraw_secret
 
     if withdraw_secret(folder, name):
         write_output(

@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from quorate.cli._precision import Precision, PrecisionOption
 from quorate.cli.declarations import Command
 from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.options import RunFolder, err_console
+from quorate.cli.precision import Precision, PrecisionOption
 from quorate.cli.predict import Whose
 from quorate.core.errors import RecipeError
 from quorate.core.files import to_json

@@ -16,7 +16,7 @@ from quorate.core.files import require_replaceable, to_json
 
 
 def _check_gpus(as_json: bool) -> None:
-    from quorate.cli._gpu_check.check import check_gpus
+    from quorate.cli.gpu_check.check import check_gpus
 
     report = check_gpus()
     if as_json:
@@ -28,7 +28,7 @@ def _check_gpus(as_json: bool) -> None:
 
 
 def _check_machines(out: Path | None, size: str | None, seconds: int | None, as_json: bool) -> None:
-    from quorate.cli._machine_check.check import check_machines
+    from quorate.cli.machine_check.check import check_machines
 
     seconds = 300 if seconds is None else seconds
     if not check_machines(out or Path("quorate-check.json"), size or "large", seconds, as_json):
@@ -38,7 +38,7 @@ def _check_machines(out: Path | None, size: str | None, seconds: int | None, as_
 @Command(name="gpu-checker", quiet=True)
 def _gpu_checker(rank: int, size: int, private: Path) -> None:
     """Run one rank of `quorate check --gpus`."""
-    from quorate.cli._gpu_check.check import run_rank
+    from quorate.cli.gpu_check.check import run_rank
     from quorate.engines.processes.launcher import die_with_parent
 
     die_with_parent()
@@ -109,7 +109,7 @@ def check(
         raise RecipeError("no recipe is given", "quorate check first_run, or quorate check --gpus")
     from quorate.runs import forecast, workloads
     from quorate.runs import run as runs
-    from quorate.runs.recipe.summary import collective_name, essential_lines, summary
+    from quorate.runs.recipe_summary import collective_name, essential_lines, summary
 
     chosen = runs.load_recipe(recipe, None, workers, cluster)
     notes = []
@@ -181,13 +181,13 @@ def report(
 
     Runs whose recipes differ only in their seeds are drawn as one line, with their range.
     """
-    from quorate.cli import _loops
+    from quorate.cli import loops
     from quorate.runs.report.page import write_report
 
-    if any(map(_loops.is_run_of_loops, runs)):
+    if any(map(loops.is_run_of_loops, runs)):
         where = out or runs[0] / "report.html"
         require_replaceable(where)
-        out_console.print(f"report: {_loops.write_report(runs, where, figure is not None)}", markup=False)
+        out_console.print(f"report: {loops.write_report(runs, where, figure is not None)}", markup=False)
         return
     if details:
         for run in runs:

@@ -129,7 +129,7 @@ def print_result(
         again: whether an earlier command finished the run; if so, no elapsed time is printed.
         details: print all lines, however many there are.
     """
-    from quorate.runs._result_text import describe_briefly, describe_in_full
+    from quorate.runs.result_text import describe_briefly, describe_in_full
 
     describe = describe_in_full if details else describe_briefly
     for line in describe(result, facts, None if again else elapsed_seconds()):

@@ -50,7 +50,7 @@ def place(
         raise RecipeError(f"there is no objective `{objective}`", suggestion(objective, _OBJECTIVES))
     from quorate.runs import final_model
     from quorate.runs.recipe.cluster_file import load_tiers
-    from quorate.serving.endpoint import tasks
+    from quorate.serving import tasks
     from quorate.serving.placement.activation_messages import NONE, build_activation_exchange
     from quorate.serving.placement.planning import Settings, make_plan
 

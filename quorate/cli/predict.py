@@ -87,9 +87,9 @@ def predict(
     If the input is a table, the output is a table too, and its rows keep their keys.
     """
     from quorate.runs import final_model, run_folder
-    from quorate.runs._model import predictor
+    from quorate.runs.model import predictor
     from quorate.serving import prediction_files
-    from quorate.tasks._properties import find_run_properties
+    from quorate.tasks.common.properties import find_run_properties
 
     if private and device not in (None, "cpu"):
         raise RunError("a private prediction computes on the CPU only", "leave out --device")
@@ -207,13 +207,13 @@ def export(
 
     `pretrained` is a folder for `from_pretrained` of `transformers`, or of `peft` if only adapters were trained.
     """
-    from quorate.cli import _loops
-    from quorate.runs._model import exports, loading
+    from quorate.cli import loops
+    from quorate.runs.model import exports, loading
 
     name = "model" if client is None else f"model-{client}"
     where = out or run / f"{name}{exports.SUFFIXES[form]}"
-    if _loops.is_run_of_loops(run):
-        _loops.export_model(run, where, step, form != Form.SAFETENSORS or standalone or client is not None)
+    if loops.is_run_of_loops(run):
+        loops.export_model(run, where, step, form != Form.SAFETENSORS or standalone or client is not None)
     elif step is not None:
         raise RunError(f"`{run}` is the run of a recipe, which keeps no earlier models", "leave out --step")
     else:

@@ -30,9 +30,9 @@ from quorate.cli.proof_arguments import (
     verdict_json,
     verdict_lines,
 )
-from quorate.core._own_inputs import note_input, require_no_input
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.files import quote_path
+from quorate.core.own_inputs import note_input, require_no_input
 
 if TYPE_CHECKING:
     from quorate.proofs.claim import Claim

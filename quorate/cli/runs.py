@@ -14,7 +14,7 @@ from typing import Annotated, ParamSpec
 
 import typer
 
-from quorate.cli import _loops
+from quorate.cli import loops
 from quorate.cli.declarations import Command
 from quorate.cli.devices import TrainingDevice, TrainingThreads
 from quorate.cli.federation_queue import MetricsAddress, PageAddress, check_allowed_hosts
@@ -34,9 +34,9 @@ from quorate.cli.options import (
     print_result,
     progress_bar,
 )
-from quorate.core._single_run import single_run
 from quorate.core.errors import QuorateError, RecipeError, Stopped
 from quorate.core.log import print_event
+from quorate.core.single_run import single_run
 
 Given = ParamSpec("Given")
 
@@ -117,7 +117,7 @@ def run(
     from quorate.runs import run as runs
     from quorate.runs.devices import suggest_gpu
     from quorate.runs.recipe.recipe import load
-    from quorate.runs.resuming._repeated_command import has_begun
+    from quorate.runs.resuming.repeated_command import has_begun
 
     problem = _describe_unconnected_launch()
     if problem is not None:  # no error, since each process may have been given a run of its own
@@ -263,7 +263,7 @@ def resume(
     allow_host: AllowHost = None,
 ) -> None:
     """Resume a stopped run from its last checkpoint. The result is the same as without the interruption."""
-    if (page or metrics or allow_host) and not _loops.is_run_of_loops(run):
+    if (page or metrics or allow_host) and not loops.is_run_of_loops(run):
         raise RecipeError(
             f"--page, --metrics and --allow-host are for the server of own loops, but `{run}` is not the run of one",
             "leave them out",

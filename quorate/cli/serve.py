@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorate.cli._precision import Precision, PrecisionOption
 from quorate.cli.declarations import Command
 from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.federation_identity import require_installed
 from quorate.cli.options import AllowHost, Data, RunFolder, err_console, is_interactive, out_console
+from quorate.cli.precision import Precision, PrecisionOption
 from quorate.core.errors import RecipeError
 from quorate.core.terminal import escape_line
 
@@ -154,7 +154,7 @@ def serve(
     from quorate.network.allowed_hosts import parse_names
     from quorate.serving.endpoint.access import Access, read_key
     from quorate.serving.endpoint.roles import NextSettings
-    from quorate.serving.endpoint.start import Asked, running
+    from quorate.serving.start import Asked, running
     from quorate.serving.tiers.batching import BatchSettings
 
     listens, dials = role in (Role.EDGE, Role.CLOUD, Role.LEADER), role in (Role.DEVICE, Role.EDGE, Role.WORKER)

@@ -11,8 +11,8 @@ from importlib import metadata
 from importlib.util import find_spec
 from urllib.parse import unquote, urlsplit
 
-from quorate.core._library_versions import require_supported, require_version
 from quorate.core.errors import RecipeError
+from quorate.core.library_versions import require_supported, require_version
 
 NAME = "quorate-ml"
 """The distribution's name. It is not on PyPI, so a command must never install it by this name alone."""

@@ -13,33 +13,33 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 STORED_PATHS = {
-    "quorate.loops.script._hooks": [
+    "quorate.loops.script.hooks": [
         "quorate.engines.own_loop.same_batches",  # stored
         "quorate.engines.own_loop._hooks",  # stored
         "quorate.loops.script._hooks",  # stored
     ],
-    "quorate.loops._columns.prepared": [
+    "quorate.loops.columns.prepared": [
         "quorate.loops._columns.prepared",  # stored
     ],
-    "quorate.loops._columns.request": [
+    "quorate.loops.columns.request": [
         "quorate.loops._columns.request",  # stored
     ],
-    "quorate.loops._columns.terms": [
+    "quorate.loops.columns.terms": [
         "quorate.loops._columns.terms",  # stored
     ],
-    "quorate.loops._privacy.guarantee": [
+    "quorate.loops.privacy.guarantee": [
         "quorate.loops._privacy.guarantee",  # stored
     ],
-    "quorate.tasks._formula.matrix": [
+    "quorate.tasks.formula.matrix": [
         "quorate.tasks._formula.matrix",  # stored
     ],
-    "quorate.tasks._formula.terms": [
+    "quorate.tasks.formula.terms": [
         "quorate.tasks._formula.terms",  # stored
     ],
-    "quorate.tasks.embeddings._trained": [
+    "quorate.tasks.embeddings.trained": [
         "quorate.tasks.embeddings._trained",  # stored
     ],
-    "quorate.tasks.tabular._regression_models": [
+    "quorate.tasks.tabular.regression_models": [
         "quorate.tasks.tabular._regression_models",  # stored
     ],
 }

@@ -2,6 +2,7 @@
 
 `exchange/codecs/top_k.py` holds `TopK`, which recipes call `top_k`; `exchange/aggregators/mean.py` holds the function
 `mean`. A name with a colon is a user's own component: `my_package.my_module:my_part` or `folder/file.py:my_part`.
+Subfolders, such as `common/`, hold no components.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ def package(kind: str) -> str:
 
 def exists(kind: str, name: str) -> bool:
     """Return whether a built-in component of that kind and name exists, without importing it."""
-    return name.isidentifier() and not name.startswith("_") and _read_source(kind, name) is not None
+    return name.isidentifier() and name != "__init__" and _read_source(kind, name) is not None
 
 
 def names(kind: str) -> dict[str, str]:
@@ -122,7 +123,7 @@ def _read_summaries(kind: str) -> dict[str, str]:
     folder = importlib.import_module(package(kind))
     found = {}
     for module in pkgutil.iter_modules(folder.__path__):
-        if not module.ispkg and not module.name.startswith("_") and (kind, module.name) not in _NO_PARTS:
+        if not module.ispkg and (kind, module.name) not in _NO_PARTS:
             source = _read_source(kind, module.name) or ""
             docstring = ast.get_docstring(ast.parse(source)) or ""
             first_paragraph = docstring.strip().split("\n\n")[0]
@@ -176,9 +177,9 @@ def find(kind: str, name: Any, folder: Path | None = None) -> Any:
 
 @functools.cache
 def files(package: str) -> list[str]:
-    """Return the names of a package's public modules, without importing them."""
+    """Return the names of a package's modules, but not of its subpackages, without importing them."""
     folder = importlib.import_module(package)
-    return [each.name for each in pkgutil.iter_modules(folder.__path__) if not each.name.startswith("_")]
+    return [each.name for each in pkgutil.iter_modules(folder.__path__) if not each.ispkg]
 
 
 def load_component(package: str, name: str) -> Any:

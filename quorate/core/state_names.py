@@ -13,8 +13,8 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from quorate.core._precision import HALF_DTYPES
 from quorate.core.layout import Layout
+from quorate.core.precision import HALF_DTYPES
 from quorate.core.trees import Tree, branch, flatten, leaves, map_tree, nest
 
 EXCHANGE = "exchange"

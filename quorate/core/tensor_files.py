@@ -17,8 +17,8 @@ from safetensors import safe_open
 from safetensors.torch import save
 from torch import Tensor
 
-from quorate.core._library_versions import is_older
 from quorate.core.files import write_atomically
+from quorate.core.library_versions import is_older
 
 _PIECE = 1 << 24  # bytes that are copied from a GPU at once
 _ALIGNMENT = 64  # bytes, of the tensors that PyTorch allocates

@@ -14,8 +14,8 @@ from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from quorate.core._single_run import get_single_run
 from quorate.core.library_files import is_library_file
+from quorate.core.single_run import get_single_run
 from quorate.core.user_inputs import VARIABLE, read_variable, watch_inputs
 
 _last_scan: tuple[dict[str, ModuleType], dict[str, str]] = ({}, {})

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import torch
 
 from quorate.exchange.codecs import Codec, CollectiveCodec
-from quorate.exchange.codecs._sparsifier import Sparsifier
 from quorate.exchange.codecs.chain import Chain
+from quorate.exchange.codecs.common.sparsifier import Sparsifier
 from quorate.exchange.codecs.identity import Identity
 
 

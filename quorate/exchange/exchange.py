@@ -20,8 +20,8 @@ from typing import Any, Protocol, cast
 import torch
 from torch import Tensor
 
-from quorate.core._flat_views import FlatView, get_template
 from quorate.core.errors import RecipeError, RunError, _RunDiverged
+from quorate.core.flat_views import FlatView, get_template
 from quorate.core.group_node import GroupNode
 from quorate.core.layout import Layout
 from quorate.core.messages import Message, MessageProperties, Ragged, Visibility, require, require_shapes, size_in_bytes
@@ -30,14 +30,13 @@ from quorate.core.node import Node, once_in_simulation
 from quorate.core.prng import StepContext
 from quorate.core.state_names import clear_residuals
 from quorate.core.trees import branch, leaf
-from quorate.exchange._value_checks import checks_values
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregation import combine
 from quorate.exchange.aggregators import Aggregator, aggregator_name, required_visibility, runtime_arguments
-from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.aggregators.common.properties import is_mean
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs import Codec, CollectiveCodec, Side, State
-from quorate.exchange.codecs._properties import keeps_residual
+from quorate.exchange.codecs.common.properties import keeps_residual
 from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
@@ -55,6 +54,7 @@ from quorate.exchange.sparse_collectives import (
     sends_entries,
 )
 from quorate.exchange.sparse_collectives.gather import gather
+from quorate.exchange.value_checks import checks_values
 
 
 class PrivacyLink(Protocol):
@@ -369,7 +369,7 @@ class Exchange:
     def _require_summable(self, update: Tensor) -> None:
         """Try a codec that has not declared its messages as summable, once for each length of updates."""
         if self.properties._is_assumed and len(update) not in self._tried_lengths:
-            from quorate.exchange.codecs._linearity import require_linear
+            from quorate.exchange.codecs.common.linearity import require_linear
 
             require_linear(self.codec, update)
             self._tried_lengths.add(len(update))

@@ -17,8 +17,8 @@ A study uses the same connections, but sends queries for sums:
 1. `programs/regression.py` runs the fit of `statistics/regression/fit.py`, which yields the queries.
 2. `federated/statistics/rounds.py` sends each query to the sites, and adds up their answers.
 3. `federated/statistics/site.py` answers it with `statistics/regression/site_sums.py`, which gets its rows from
-   `statistics/_disclosure/answers/gate.py`.
-4. At a site with rules, `sites/site/exit_gate.py` decides whether the answer may leave.
+   `statistics/disclosure/answers/gate.py`.
+4. At a site with rules, `sites/disclosure/exit_gate.py` decides whether the answer may leave.
 """
 
 from __future__ import annotations

@@ -30,9 +30,6 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply, Request
-from quorate.federated._fixed_model import find_scored_split
-from quorate.federated._running_statistics import adapt_to_model
-from quorate.federated._scoring import SCORING, Scoring, encode_mean, is_score, separate_secrets
 from quorate.federated.algorithms import Algorithm, Donated, Outcome, Work
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.fed_prox import FedProx
@@ -40,6 +37,7 @@ from quorate.federated.baselines import train_locally
 from quorate.federated.client_measures import MEASURE, asks_for_measures
 from quorate.federated.evaluation import ClientEvaluator, ClientTestData, split_samples, split_validation_samples
 from quorate.federated.example_checks import check_examples
+from quorate.federated.fixed_model import find_scored_split
 from quorate.federated.folds import Fold, FoldRows, read_fold
 from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, materialize_tensor
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
@@ -55,7 +53,9 @@ from quorate.federated.private_updates import (
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
 from quorate.federated.round_settings import least_samples
+from quorate.federated.running_statistics import adapt_to_model
 from quorate.federated.sample_gradient import SampleGradient
+from quorate.federated.scoring import SCORING, Scoring, encode_mean, is_score, separate_secrets
 from quorate.federated.statistics import is_query, is_study_request
 from quorate.federated.statistics.catalog import build_statistics, trains_model
 from quorate.federated.statistics.messages import Sums
@@ -64,7 +64,7 @@ from quorate.federated.statistics.site import OnContribution, SiteStatistics
 from quorate.federated.update_pieces import is_large_update
 from quorate.privacy.secure_aggregation import KINDS, Participant, Participants, Refused
 from quorate.statistics import Disclosure, Site
-from quorate.statistics._disclosure.measures import MeasuredRows
+from quorate.statistics.disclosure.measures import MeasuredRows
 from quorate.training.gradient import Gradient
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -75,7 +75,7 @@ from quorate.training.training import Training
 if TYPE_CHECKING:
     from quorate.federated.encrypted_proofs.uploads import ProvenUpdates
     from quorate.federated.openings import Openings
-    from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
+    from quorate.privacy.secure_aggregation.common.vaults import SimulatedSecrets
     from quorate.tasks import Data
 from quorate.tasks.records import Schema
 
@@ -253,7 +253,7 @@ class Client:
     @cached_property
     def simulated_secrets(self) -> SimulatedSecrets:
         """The keys of clients in secure aggregation, unless `participants` are given."""
-        from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
+        from quorate.privacy.secure_aggregation.common.vaults import SimulatedSecrets
 
         assert self.protected is not None
         return SimulatedSecrets(self.size, self.protected.settings)

@@ -13,10 +13,10 @@ import torch
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, NoClientsLeft, Reply, Request, Server
-from quorate.federated._failures import FailureLog
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.auditing.audits import Audits, make_audits, make_upload_audits
 from quorate.federated.client import Client
+from quorate.federated.failures import FailureLog
 from quorate.federated.participants import CONNECTIONS
 from quorate.federated.private_mean import OWN_LIMIT, Accounts
 from quorate.federated.private_updates import find_privacy, protects_clients

@@ -2,7 +2,7 @@
 
 In each round, a client evaluates the model that it receives before training it further. The server reads the mean over
 the round's clients, or the total of their sums (`pooled_measures.py`), and with secure aggregation nothing else. A
-model is therefore evaluated one round after it was produced, and the last one in a round of its own (`_last_model.py`).
+model is therefore evaluated one round after it was produced, and the last one in a round of its own (`last_model.py`).
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ from quorate.core.settings import PrivacySettings
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm
-from quorate.federated.algorithms._properties import guarantees
-from quorate.federated.client_selection._properties import selects_by
+from quorate.federated.algorithms.common.properties import guarantees
+from quorate.federated.client_selection.common.properties import selects_by
 from quorate.federated.private_mean import SAMPLINGS, selection_name
 from quorate.federated.private_updates import find_privacy, protects_clients
 from quorate.federated.protected_updates import ProtectedUpdates

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from quorate.core._torch_internals import make_subclass
+from quorate.core.torch_internals import make_subclass
 
 
 class UpdateBatch(Protocol):

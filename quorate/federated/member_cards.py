@@ -12,7 +12,7 @@ from quorate.core.messages import Message, Ragged
 from quorate.federated import Server
 from quorate.federated.participants import IDENTITY
 from quorate.privacy.secure_aggregation import MEMBERS, Participant, Phase, Refused, Steps
-from quorate.privacy.secure_aggregation._members import CARD, accept_card, make_card
+from quorate.privacy.secure_aggregation.common.members import CARD, accept_card, make_card
 
 _NOTE = "members"  # the keys of clients
 

@@ -21,8 +21,13 @@ from quorate.core.messages import Message
 from quorate.federated import InMemoryReply, Reply, Request
 from quorate.federated.protected_updates import NAME, OPENING, ProtectedUpdates
 from quorate.privacy.secure_aggregation import Participant, Refused
-from quorate.privacy.secure_aggregation._openings import count_opening_bytes, forget_root, make_repeatable, open_masks
-from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
+from quorate.privacy.secure_aggregation.common.openings import (
+    count_opening_bytes,
+    forget_root,
+    make_repeatable,
+    open_masks,
+)
+from quorate.privacy.secure_aggregation.common.vaults import SimulatedSecrets
 
 _LABEL = b"quorate audited upload 1"
 _HEAD = struct.Struct("<??32s")  # see `Opening`

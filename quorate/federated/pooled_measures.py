@@ -14,11 +14,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from quorate.core._auc import compute_binned_auc
+from quorate.core.auc import compute_binned_auc
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.normalizer import compute_normalizer
 from quorate.federated import Reply
-from quorate.statistics._disclosure.measures import MeasuredRows
+from quorate.statistics.disclosure.measures import MeasuredRows
 from quorate.tasks import Task
 from quorate.tasks.records import Schema
 

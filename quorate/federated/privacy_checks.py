@@ -13,7 +13,7 @@ from quorate.core.registry import component_name
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated.algorithms import Algorithm
-from quorate.federated.client_selection._properties import selects_by
+from quorate.federated.client_selection.common.properties import selects_by
 from quorate.federated.encrypted_proofs.checks import check_encrypted_proofs
 from quorate.federated.private_updates import equal_weights, find_privacy
 from quorate.federated.round_settings import RoundSettings

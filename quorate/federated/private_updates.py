@@ -9,8 +9,8 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from quorate.core._precision import widen
 from quorate.core.errors import QuorateError, RecipeError, _RunDiverged
+from quorate.core.precision import widen
 from quorate.exchange.exchange import Exchange
 from quorate.federated.lazy_updates import materialize_tensor
 from quorate.federated.local import LocalWork, Trained, find_gpu, train

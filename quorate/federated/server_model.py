@@ -10,22 +10,21 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
-from quorate.core._precision import widen, widen_dtype
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Message, Ragged, describe_message, size_in_bytes
 from quorate.core.missing_gradients import empty_sum
+from quorate.core.precision import widen, widen_dtype
 from quorate.core.prng import StepContext
 from quorate.core.tensor_files import align
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.codecs import Codec, Plain
-from quorate.exchange.codecs._cast import Cast
-from quorate.exchange.codecs._properties import keeps_residual
-from quorate.exchange.codecs._quantizer import Quantizer
 from quorate.exchange.codecs.chain import Chain
+from quorate.exchange.codecs.common.cast import Cast
+from quorate.exchange.codecs.common.properties import keeps_residual
+from quorate.exchange.codecs.common.quantizer import Quantizer
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Reply, client_measures
-from quorate.federated._running_statistics import ServerBuffers, adapt_to_model
 from quorate.federated.algorithms import Algorithm, Averaging, Combined
 from quorate.federated.client import uplink_context
 from quorate.federated.client_selection import ClientStatistics
@@ -41,6 +40,7 @@ from quorate.federated.protected_updates import (
     Revealed,
 )
 from quorate.federated.protection import choose_protection
+from quorate.federated.running_statistics import ServerBuffers, adapt_to_model
 from quorate.federated.update_pieces import PIECE, ReplyInFile, is_large_update, read_pieces, squared_norm, sum_pieces
 from quorate.training.outer_optimizers import OuterOptimizer, outer_step
 from quorate.training.outer_optimizers.sgd import Sgd

@@ -16,29 +16,29 @@ from typing import Any
 
 import torch
 
-from quorate.core._library_versions import is_older
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
+from quorate.core.library_versions import is_older
 from quorate.integrations import lightning_internals as internals
-from quorate.integrations._epochs import keeps_loader_whole, must_stop, require_flag
-from quorate.loops._log import log_numbers
-from quorate.loops._loop import Loop
-from quorate.loops._script_warnings import warn_in_script
+from quorate.integrations.epochs import keeps_loader_whole, must_stop, require_flag
 from quorate.loops.distributed import _read_settings, distributed
-from quorate.loops.group._joining import join_processes
-from quorate.loops.group._loop_checkpoints import KEY
-from quorate.loops.group._loop_state import drop_own
-from quorate.loops.group._replicated_model import ReplicatedModel
-from quorate.loops.script._hooks import replace_attributes
-from quorate.loops.script._same_data import is_split
+from quorate.loops.group.joining import join_processes
+from quorate.loops.group.loop_checkpoints import KEY
+from quorate.loops.group.loop_state import drop_own
+from quorate.loops.group.replicated_model import ReplicatedModel
+from quorate.loops.log import log_numbers
+from quorate.loops.loop import Loop
+from quorate.loops.script.hooks import replace_attributes
+from quorate.loops.script.same_data import is_split
+from quorate.loops.script_warnings import warn_in_script
 
 require("Lightning strategies", "lightning")
 
 from lightning.pytorch import Callback, Trainer, callbacks  # noqa: E402
 
-from quorate.integrations import _lightning_work  # noqa: E402
-from quorate.integrations._lightning_shards import ShardingStrategy  # noqa: E402
-from quorate.integrations._lightning_sigterm import overlap_sigterm_checks  # noqa: E402
+from quorate.integrations import lightning_work  # noqa: E402
+from quorate.integrations.lightning_shards import ShardingStrategy  # noqa: E402
+from quorate.integrations.lightning_sigterm import overlap_sigterm_checks  # noqa: E402
 
 _AVERAGING_CALLBACKS: Any = (callbacks.StochasticWeightAveraging,)
 if not is_older("lightning", "2.6"):
@@ -122,9 +122,9 @@ class QuorateStrategy(ShardingStrategy):
         super().setup_environment()
         self._offer_mesh(self._has_server)
         if self._follows_clock:
-            _lightning_work.keep_training_loader_whole(self.lightning_module.trainer)
+            lightning_work.keep_training_loader_whole(self.lightning_module.trainer)
         if self._follows_clock and self._is_party:
-            _lightning_work.allow_longer_epochs(self.lightning_module.trainer)
+            lightning_work.allow_longer_epochs(self.lightning_module.trainer)
 
     def configure_ddp(self) -> None:
         """Give all workers the model of rank 0 when DDP would, but leave it unwrapped."""
@@ -159,13 +159,13 @@ class QuorateStrategy(ShardingStrategy):
         """Start the program. Lightning has restored the model and the optimizers by now."""
         trainer = self.lightning_module.trainer
         if self._follows_clock:
-            _lightning_work.require_splittable(trainer)
+            lightning_work.require_splittable(trainer)
         if self._has_server:
             self._join_federation(trainer)
         elif self.optimizers:
             self._join_group(trainer)
         if self._follows_clock and self.loop is not None:
-            _lightning_work.follow_clock(trainer, self._training)
+            lightning_work.follow_clock(trainer, self._training)
 
     def _list_schedulers(self, trainer: Trainer) -> list[Any] | None:
         """Return the schedulers that the loop calls for skipped steps; None lets it search for them."""

@@ -20,12 +20,12 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import OneCycleLR
 
-from quorate.core._library_versions import OLDEST, require_version
-from quorate.core._torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.global_generators import seed_all_temporarily
+from quorate.core.library_versions import OLDEST, require_version
+from quorate.core.torch_internals import AnyBatchOrInstanceNorm
 from quorate.integrations.lightning_internals import disable_signal_handlers
-from quorate.loops._script_warnings import warn_in_script
+from quorate.loops.script_warnings import warn_in_script
 from quorate.tasks import Task
 from quorate.tasks.own_training import own_training
 

@@ -11,8 +11,8 @@ from functools import partial
 from operator import attrgetter
 from typing import Any
 
-from quorate.core._library_versions import is_older, require_attributes
-from quorate.loops.script._hooks import replace_attributes
+from quorate.core.library_versions import is_older, require_attributes
+from quorate.loops.script.hooks import replace_attributes
 
 
 class WithShardedCheckpoints:

@@ -15,15 +15,15 @@ from typing import Any, TypeVar
 
 import torch
 
-from quorate.core._library_versions import OLDEST_FOR_TRAINER, require_attributes
-from quorate.core._torch_internals import DDP_IGNORED
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
-from quorate.integrations._epochs import keeps_loader_whole, must_stop, require_flag
-from quorate.loops._log import log_numbers
-from quorate.loops._loop import Loop
+from quorate.core.library_versions import OLDEST_FOR_TRAINER, require_attributes
+from quorate.core.torch_internals import DDP_IGNORED
+from quorate.integrations.epochs import keeps_loader_whole, must_stop, require_flag
 from quorate.loops.distributed import _read_settings, distributed
-from quorate.loops.script._hooks import replace_attributes
+from quorate.loops.log import log_numbers
+from quorate.loops.loop import Loop
+from quorate.loops.script.hooks import replace_attributes
 from quorate.tasks.models import transformers_internals as internals
 
 for _package, _version in OLDEST_FOR_TRAINER.items():
@@ -31,7 +31,7 @@ for _package, _version in OLDEST_FOR_TRAINER.items():
 
 from transformers import Trainer, TrainerCallback  # noqa: E402
 
-from quorate.integrations._trainer_work import TrainerWork  # noqa: E402
+from quorate.integrations.trainer_work import TrainerWork  # noqa: E402
 
 _Trainer = TypeVar("_Trainer", bound=Trainer)
 _OF_SPEED = ("_runtime", "_per_second", "epoch")
@@ -88,7 +88,7 @@ def distribute(
     is_alone = federation is None and trainer.args.world_size == 1
     shards = None
     if _has_fsdp2(trainer):
-        from quorate.integrations._trainer_shards import TrainerShards  # which imports much of torch
+        from quorate.integrations.trainer_shards import TrainerShards  # which imports much of torch
 
         shards = TrainerShards(trainer, federation is not None)
         is_alone = shards.is_alone

@@ -21,23 +21,23 @@ from quorate.core.extras import require
 from quorate.core.log import print_event
 from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
-from quorate.loops._division_settings import NAMES, DivisionSettings, read_division
-from quorate.loops._loop import Loop
-from quorate.loops._node.replicas import Replicas
-from quorate.loops._node.team import Team
-from quorate.loops._parties.metrics import pool_within
-from quorate.loops._parties.party import read_own_data
-from quorate.loops._protection_hints import suggest_protection
-from quorate.loops._script_warnings import warn_in_script
-from quorate.loops._settings import LoopSettings, _count_processes
-from quorate.loops._work.work import Work
-from quorate.loops.group._joining import _TIMEOUT, is_distributed, join_processes
-from quorate.loops.group._machine_mesh import list_machines
+from quorate.loops.division_settings import NAMES, DivisionSettings, read_division
+from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
+from quorate.loops.group.machine_mesh import list_machines
 from quorate.loops.group.split_batches import ACTIVE
 from quorate.loops.group.training_loop import DistributedLoop
-from quorate.loops.script._meshes import find_mesh, require_fully_sharded
-from quorate.loops.script._script_objects import ScriptObjects
-from quorate.loops.script._wrappers import unwrap_model, wrap_saving
+from quorate.loops.loop import Loop
+from quorate.loops.node.replicas import Replicas
+from quorate.loops.node.team import Team
+from quorate.loops.parties.metrics import pool_within
+from quorate.loops.parties.party import read_own_data
+from quorate.loops.protection_hints import suggest_protection
+from quorate.loops.script.meshes import find_mesh, require_fully_sharded
+from quorate.loops.script.script_objects import ScriptObjects
+from quorate.loops.script.wrappers import unwrap_model, wrap_saving
+from quorate.loops.script_warnings import warn_in_script
+from quorate.loops.settings import LoopSettings, _count_processes
+from quorate.loops.work.work import Work
 
 _P = ParamSpec("_P")
 _C = TypeVar("_C")
@@ -72,7 +72,7 @@ def _read_settings(program: Any, codec: Any, federation: object, settings: Mappi
     if not isinstance(federation, str | os.PathLike):
         raise QuorateError(f"`federation` must be a path, got {federation!r}", 'federation="invitation.json"')
     require("federations over a network", "grpc", "cryptography")
-    from quorate.loops._federation.setup import Settings
+    from quorate.loops.federation.setup import Settings
 
     common = dict(settings)
     # Each worker decides these for itself.
@@ -206,7 +206,7 @@ def distributed(
         if federation is None:
             loop = stack.enter_context(_run_in_group(model, optimizer, chosen, device, timeout))
         else:
-            from quorate.loops._federation.worker.loop import FederatedLoop
+            from quorate.loops.federation.worker.loop import FederatedLoop
 
             team, inner = stack.enter_context(_form_team(model, optimizer, device, timeout))
             offload = settings.get("offload")

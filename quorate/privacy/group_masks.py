@@ -31,7 +31,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, RunError
 from quorate.core.keys import KEY_BYTES, SEALED_BYTES, Unsealer, seal
-from quorate.privacy.secure_aggregation._masks import add_mask
+from quorate.privacy.secure_aggregation.common.masks import add_mask
 
 SEALED_SECRET_BYTES = KEY_BYTES + SEALED_BYTES
 """The length of a secret that is encrypted to one member."""

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from quorate.privacy.group_masks import derive_key
-from quorate.privacy.secure_aggregation._masks import add_mask
+from quorate.privacy.secure_aggregation.common.masks import add_mask
 
 SKETCH = 64
 """The number of entries of a sketch."""

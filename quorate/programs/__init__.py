@@ -22,7 +22,7 @@ from inspect import signature
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, TypeVar
 
-from quorate.core._program_traits import Traits as Traits
+from quorate.core.program_traits import Traits as Traits
 
 P = TypeVar("P", bound=Callable[..., Any])
 

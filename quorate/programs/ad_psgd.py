@@ -22,8 +22,8 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Topology
 from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
-from quorate.programs._barrier import Barrier, is_barrier, serve_barriers, wait_for_all
-from quorate.programs._endings import mean_of_replicas
+from quorate.programs.common.barrier import Barrier, is_barrier, serve_barriers, wait_for_all
+from quorate.programs.common.endings import mean_of_replicas
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

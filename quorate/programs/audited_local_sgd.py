@@ -30,7 +30,7 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
-from quorate.programs._schedulers import align_scheduler
+from quorate.programs.common.schedulers import align_scheduler
 from quorate.programs.redundancy.reactive_exchange import (
     PRIMARY,
     Probability,

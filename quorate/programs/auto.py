@@ -31,23 +31,23 @@ from typing import Annotated, Any, Literal, cast
 
 from torch import Tensor
 
-from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
+from quorate.core.precision import widen
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, Traits, find_ending, with_ending, with_plan, with_traits
-from quorate.programs._auto.choice import Chooser
-from quorate.programs._auto.for_recipe import RecipeChooser
-from quorate.programs._auto.gpu_rounds import find_gpu_rounds
-from quorate.programs._auto.handover import GroupTraining, HandoverNode, LoopLikeTraining, OwnDataTraining
-from quorate.programs._auto.loop_report import LoopReport
-from quorate.programs._auto.policy import Choice, Policy
-from quorate.programs._auto.simulated_script import SimulatedScript, run_script
-from quorate.programs._auto.timings import Timings
-from quorate.programs._auto.ways import CHOICE, DIFFERENT_DATA, Way
-from quorate.programs._load_balancing import LOAD, initial_load_state
+from quorate.programs.auto_choice.choice import Chooser
+from quorate.programs.auto_choice.for_recipe import RecipeChooser
+from quorate.programs.auto_choice.gpu_rounds import find_gpu_rounds
+from quorate.programs.auto_choice.handover import GroupTraining, HandoverNode, LoopLikeTraining, OwnDataTraining
+from quorate.programs.auto_choice.loop_report import LoopReport
+from quorate.programs.auto_choice.policy import Choice, Policy
+from quorate.programs.auto_choice.simulated_script import SimulatedScript, run_script
+from quorate.programs.auto_choice.timings import Timings
+from quorate.programs.auto_choice.ways import CHOICE, DIFFERENT_DATA, Way
+from quorate.programs.common.load_balancing import LOAD, initial_load_state
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.streaming_sgd import streaming_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd

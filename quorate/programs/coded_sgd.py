@@ -42,8 +42,6 @@ from quorate.exchange.outlier_scores import verdict
 from quorate.exchange.redundancy_codes import Code
 from quorate.exchange.redundancy_codes.repetition import Repetition
 from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
-from quorate.programs.redundancy._server import ask_server, receive_and_decode, send_to_workers
-from quorate.programs.redundancy._sliced_decoding import count_committees, decode_in_slices
 from quorate.programs.redundancy.adversary import Forges, forged_results
 from quorate.programs.redundancy.coded_exchange import (
     VotingCode,
@@ -52,6 +50,8 @@ from quorate.programs.redundancy.coded_exchange import (
     shape_placeholder,
     vote_and_decode,
 )
+from quorate.programs.redundancy.server import ask_server, receive_and_decode, send_to_workers
+from quorate.programs.redundancy.sliced_decoding import count_committees, decode_in_slices
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

@@ -25,10 +25,10 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
-from quorate.programs._deltas import require_single_message
-from quorate.programs._outer_step import OuterStep
-from quorate.programs._quorum import HOST, MERGED, UPDATE, Deadline, Synchroniser, append_header
-from quorate.programs._schedulers import align_scheduler
+from quorate.programs.common.deltas import require_single_message
+from quorate.programs.common.outer_step import OuterStep
+from quorate.programs.common.quorum import HOST, MERGED, UPDATE, Deadline, Synchroniser, append_header
+from quorate.programs.common.schedulers import align_scheduler
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

@@ -17,21 +17,21 @@ from typing import Annotated, Literal
 import torch
 from torch import Tensor
 
-from quorate.core._flat_views import get_template, materialize, move_state
-from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
+from quorate.core.flat_views import get_template, materialize, move_state
 from quorate.core.node import Node
+from quorate.core.precision import widen
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Messages, Plan, Traits, with_ending, with_plan, with_traits
-from quorate.programs._load_balancing import LoadBalancer, weights_at
-from quorate.programs._local_steps.all_reduce import AllReduceAverager, Fragment
-from quorate.programs._local_steps.merges import Blend, make_merge
-from quorate.programs._local_steps.remainders import restore_rounding
-from quorate.programs._local_steps.worker import LocalSteps, divide, require_valid_overlap
-from quorate.programs._outer_step import is_elementwise
-from quorate.programs._transfer import Transfer, choose_state_device, make_buckets
+from quorate.programs.common.load_balancing import LoadBalancer, weights_at
+from quorate.programs.common.outer_step import is_elementwise
+from quorate.programs.common.transfer import Transfer, choose_state_device, make_buckets
+from quorate.programs.local_steps.all_reduce import AllReduceAverager, Fragment
+from quorate.programs.local_steps.merges import Blend, make_merge
+from quorate.programs.local_steps.remainders import restore_rounding
+from quorate.programs.local_steps.worker import LocalSteps, divide, require_valid_overlap
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

@@ -19,9 +19,9 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
-from quorate.programs._barrier import HOST, Barrier, is_barrier, wait_for_all
-from quorate.programs._center_variable import CenterVariable, exchange_with_center
-from quorate.programs._deltas import require_single_message
+from quorate.programs.common.barrier import HOST, Barrier, is_barrier, wait_for_all
+from quorate.programs.common.deltas import require_single_message
+from quorate.programs.parameter_servers.center_variable import CenterVariable, exchange_with_center
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

@@ -13,17 +13,17 @@ from typing import Any, Literal
 
 from torch import Tensor
 
-from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
+from quorate.core.precision import widen
 from quorate.core.prng import StepContext
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, with_plan
-from quorate.programs._barrier import HOST, Barrier, is_barrier, wait_for_all
-from quorate.programs._center_variable import CenterVariable, exchange_with_center
-from quorate.programs._deltas import is_lossless, with_delta_encoding
+from quorate.programs.common.barrier import HOST, Barrier, is_barrier, wait_for_all
+from quorate.programs.common.deltas import is_lossless, with_delta_encoding
+from quorate.programs.parameter_servers.center_variable import CenterVariable, exchange_with_center
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

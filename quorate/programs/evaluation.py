@@ -11,9 +11,9 @@ from typing import Literal
 from quorate.core.cluster import Seconds
 from quorate.core.errors import RecipeError, RunError
 from quorate.exchange.exchange import Exchange
-from quorate.federated import Request, Server, _fixed_model
-from quorate.federated._scoring import Scoring
+from quorate.federated import Request, Server, fixed_model
 from quorate.federated.evaluation import ClientEvaluator
+from quorate.federated.scoring import Scoring
 from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.records import find_schema
@@ -48,7 +48,7 @@ def _plan(
         federated=True,
         trains=False,
         workload="evaluation",
-        summary=(("rounds", f"no training: {cohort} of {size} sites score the model on {_fixed_model.SPLITS[split]}"),),
+        summary=(("rounds", f"no training: {cohort} of {size} sites score the model on {fixed_model.SPLITS[split]}"),),
         sends_gradients=False,
     )
 
@@ -79,7 +79,7 @@ async def evaluation(
         RunError: If there is nothing to score, or a site withholds its answer.
     """
     schema = find_schema(training)
-    statistics = [] if schema is None else _fixed_model.build_fixed_statistics(training, schema)
+    statistics = [] if schema is None else fixed_model.build_fixed_statistics(training, schema)
     rounds = StatisticsRounds(server, statistics, exchange, patience=patience, least=cohort, gathering=gathering)
     rounds.restore(training.initial())
     target = "target"
@@ -88,9 +88,9 @@ async def evaluation(
         await rounds._gather_sites()
         validation = await _evaluate_mean(server, training, exchange, rounds.sites, patience)
     else:
-        schema, outcome = _fixed_model.find_scored_outcome(schema)
+        schema, outcome = fixed_model.find_scored_outcome(schema)
         procedure = evaluate(
-            _fixed_model.NAME, {}, "external", schema=schema, outcome=outcome, threshold=schema.threshold
+            fixed_model.NAME, {}, "external", schema=schema, outcome=outcome, threshold=schema.threshold
         )
         validation = await rounds.run(procedure)
         if schema._scored_family:

@@ -20,17 +20,17 @@ from quorate.core.metrics import read_directions
 from quorate.core.trees import branch
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, Reply, Request, Server
-from quorate.federated._last_model import score_last_model
-from quorate.federated._scoring import Scoring
 from quorate.federated.auditing.audits import check_audits, planned_audits
 from quorate.federated.client_manager import ClientManager, require_averaging
 from quorate.federated.client_measures import METRIC, BestModel
 from quorate.federated.differential_privacy_checks import check_differential_privacy
 from quorate.federated.encrypted_proofs.checks import require_all_steps
+from quorate.federated.last_model import score_last_model
 from quorate.federated.pooled_measures import find_pooled_measure
 from quorate.federated.privacy_checks import check_privacy
 from quorate.federated.private_mean import selection_name
 from quorate.federated.round_settings import DAY, RoundSettings, with_round_settings
+from quorate.federated.scoring import Scoring
 from quorate.federated.statistics.messages import Sums
 from quorate.privacy.differential.budget import BudgetSpent
 from quorate.privacy.secure_aggregation import NotRecoverable

@@ -18,20 +18,20 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 from torch import Tensor
 
-from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
+from quorate.core.precision import widen
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators import aggregator_name
-from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.aggregators.common.properties import is_mean
 from quorate.exchange.codecs import Codec
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Topology, out_neighbors
 from quorate.exchange.topology_checks import summarize
 from quorate.programs import ExchangeUse, Messages, Plan, with_ending, with_plan
-from quorate.programs._deltas import DeltaCodec, is_lossless, with_delta_encoding
-from quorate.programs._endings import mean_of_replicas
+from quorate.programs.common.deltas import DeltaCodec, is_lossless, with_delta_encoding
+from quorate.programs.common.endings import mean_of_replicas
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

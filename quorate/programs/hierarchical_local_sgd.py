@@ -19,20 +19,20 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.group_node import format_ranks
 from quorate.core.node import Node
+from quorate.core.precision import widen
 from quorate.core.prng import StepContext
 from quorate.core.sites import ALONE, Sites
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.aggregators.common.properties import is_mean
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs import Plan, with_ending, with_plan
-from quorate.programs._deltas import is_lossless
-from quorate.programs._outer_step import OuterStep
+from quorate.programs.common.deltas import is_lossless
+from quorate.programs.common.outer_step import OuterStep
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

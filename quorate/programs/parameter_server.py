@@ -2,7 +2,7 @@
 
 `staleness` bounds how far the workers' clocks may be apart: 0 is bulk-synchronous, s stale-synchronous, inf
 asynchronous. The run continues without a worker that fails; it ends if a server fails, unless `replicas` is set; see
-`quorate.programs.parameter_servers._replicas`.
+`quorate.programs.parameter_servers.replicas`.
 
 Sources: Li et al., "Scaling distributed machine learning with the parameter server", OSDI 2014, algorithm 1 and section
 3; Ho et al., "More effective distributed ML via a stale synchronous parallel parameter server", NeurIPS 2013, section
@@ -30,10 +30,10 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators import aggregator_name, required_visibility
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Messages, Plan, with_plan
-from quorate.programs._barrier import Barrier
-from quorate.programs._deltas import require_single_message
-from quorate.programs._schedulers import align_scheduler
-from quorate.programs._whole_batch import WholeBatch
+from quorate.programs.common.barrier import Barrier
+from quorate.programs.common.deltas import require_single_message
+from quorate.programs.common.schedulers import align_scheduler
+from quorate.programs.common.whole_batch import WholeBatch
 from quorate.programs.parameter_servers.shard import FINAL, PULL, PUSH, ParameterShard, with_clock
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -41,7 +41,7 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
-    from quorate.programs.parameter_servers._replicas import RangeClient
+    from quorate.programs.parameter_servers.replicas import RangeClient
 
 Staleness = Annotated[float, Field(ge=0)]
 
@@ -263,13 +263,13 @@ async def parameter_server(
     shard = None
     clients: dict[int, RangeClient] = {}
     if replicas:
-        from quorate.programs.parameter_servers import _replicas
+        from quorate.programs.parameter_servers.replicas import Copies, RangeClient, ReplicatedServer
 
-        copies = [_replicas.Copies(*group) for group in plan.replica_groups]
+        copies = [Copies(*group) for group in plan.replica_groups]
         if trains:
-            clients = {each.primary: _replicas.RangeClient(node, each) for each in copies}
+            clients = {each.primary: RangeClient(node, each) for each in copies}
         else:
-            await _replicas.ReplicatedServer(node, copies, start, own).serve(steps, describe_shard)
+            await ReplicatedServer(node, copies, start, own).serve(steps, describe_shard)
     elif node.rank in ranges:
         on_clock = None if trains else commit_as_server
         shard = ParameterShard(**describe_shard(node.rank), optimizer_state=branch(own, "optimizer"), on_clock=on_clock)

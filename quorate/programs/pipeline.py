@@ -32,17 +32,17 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import PlainStepSetup, Plan, Traits, with_plan, with_traits
-from quorate.programs._parallel.part_passes import GroupPasses, PartPasses
-from quorate.programs._parallel.pipeline_step import StageWorker
-from quorate.programs._split.activation_channel import ActivationChannel
-from quorate.programs._whole_batch import WholeBatch
+from quorate.programs.common.whole_batch import WholeBatch
 from quorate.programs.cuts import Cut
-from quorate.programs.cuts._checks import run_and_validate_cut as checked_cut
-from quorate.programs.cuts._unit_costs import unit_costs
 from quorate.programs.cuts.balanced import balanced
+from quorate.programs.cuts.common.checks import run_and_validate_cut as checked_cut
+from quorate.programs.cuts.common.unit_costs import unit_costs
+from quorate.programs.parallel.part_passes import GroupPasses, PartPasses
+from quorate.programs.parallel.pipeline_step import StageWorker
 from quorate.programs.schedules import Schedule, parts_by_rank
-from quorate.programs.schedules._checks import validate_schedule
+from quorate.programs.schedules.common.checks import validate_schedule
 from quorate.programs.schedules.one_f_one_b import one_f_one_b
+from quorate.programs.split.activation_channel import ActivationChannel
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer, Update

@@ -15,16 +15,16 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
+from quorate.core.precision import widen
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies import Neighbors, Topology, out_neighbors
 from quorate.exchange.topology_checks import summarize
 from quorate.programs import ExchangeUse, Plan, with_ending, with_plan
-from quorate.programs._deltas import is_lossless
+from quorate.programs.common.deltas import is_lossless
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

@@ -27,20 +27,20 @@ from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
 from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.statistics import Procedure
-from quorate.statistics._details import Details
-from quorate.statistics._disclosure.screening.plan_tests import build_scope
-from quorate.statistics._log_rank import describe_test
-from quorate.statistics._screening.notes import NO_MEDIANS, list_notes
-from quorate.statistics._screening.plans import describe_plan, require_intact_subgroup, warn_of_subgroup
-from quorate.statistics._screening.procedure import screen
-from quorate.statistics._screening.ungrouped import leave_out_ungrouped
-from quorate.statistics._selection import count_exclusions
 from quorate.statistics.cohort import Description
+from quorate.statistics.details import Details
+from quorate.statistics.disclosure.screening.plan_tests import build_scope
+from quorate.statistics.log_rank import describe_test
 from quorate.statistics.regression.fit import Fit, FittedModel, fit_regression
 from quorate.statistics.regression.plan import list_models, plan_regression, read_settings
 from quorate.statistics.regression.validation import list_schemes, validate
 from quorate.statistics.regression.weights import _compute_shift, compute_parameters
 from quorate.statistics.results import Validation
+from quorate.statistics.screening.notes import NO_MEDIANS, list_notes
+from quorate.statistics.screening.plans import describe_plan, require_intact_subgroup, warn_of_subgroup
+from quorate.statistics.screening.procedure import screen
+from quorate.statistics.screening.ungrouped import leave_out_ungrouped
+from quorate.statistics.selection import count_exclusions
 from quorate.tasks.columns.encoding import Feature
 from quorate.training.training import Training
 

@@ -27,22 +27,22 @@ from quorate.exchange.codec_candidates import build_candidate
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_model_check, with_plan, with_traits
-from quorate.programs._deltas import require_single_message
-from quorate.programs._local_steps.change_buckets import require_suitable_codec
-from quorate.programs._rounds.choice import Chooser
-from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Hello, compute_checksum, compute_crc
-from quorate.programs._rounds.method import (
+from quorate.programs.common.deltas import require_single_message
+from quorate.programs.common.schedulers import align_scheduler
+from quorate.programs.local_steps.change_buckets import require_suitable_codec
+from quorate.programs.rounds.choice import Chooser
+from quorate.programs.rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Hello, compute_checksum, compute_crc
+from quorate.programs.rounds.method import (
     Method,
     build_method,
     choose_streamed_codec,
     complete_settings,
     count_needed_updates,
 )
-from quorate.programs._rounds.over_node import NodeLink, NodeServer
-from quorate.programs._rounds.record import ProblemKind, Record, Summary
-from quorate.programs._rounds.server import Server
-from quorate.programs._rounds.worker import PacedWorker
-from quorate.programs._schedulers import align_scheduler
+from quorate.programs.rounds.over_node import NodeLink, NodeServer
+from quorate.programs.rounds.record import ProblemKind, Record, Summary
+from quorate.programs.rounds.server import Server
+from quorate.programs.rounds.worker import PacedWorker
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

@@ -30,13 +30,13 @@ from quorate.core.layout import Layout, PartOfModel
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.collectives._halves import all_gather
+from quorate.exchange.collectives.common.halves import all_gather
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, PlainStepSetup, Plan, Traits, with_plan, with_traits
-from quorate.programs._parallel.sharded_model import ShardedModel
-from quorate.programs._parallel.shared_gradients import average_gradient_shard, require_shareable
-from quorate.programs._parallel.shares import shard_boundaries, shard_sizes, whole_parameter_shard_sizes
-from quorate.programs._whole_batch import WholeBatch
+from quorate.programs.common.whole_batch import WholeBatch
+from quorate.programs.parallel.sharded_model import ShardedModel
+from quorate.programs.parallel.shared_gradients import average_gradient_shard, require_shareable
+from quorate.programs.parallel.shares import shard_boundaries, shard_sizes, whole_parameter_shard_sizes
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer, Update

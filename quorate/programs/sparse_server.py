@@ -27,11 +27,11 @@ from quorate.core.messages import Ragged
 from quorate.core.node import Node
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch
-from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.aggregators.common.properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
-from quorate.programs._barrier import Barrier, is_barrier
+from quorate.programs.common.barrier import Barrier, is_barrier
 from quorate.programs.parameter_server import Staleness, server_plan, server_ranks
 from quorate.programs.parameter_servers.embedding_shard import (
     END,

@@ -31,9 +31,9 @@ from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, PlainStepSetup, Plan, Traits, with_model_check, with_plan, with_traits
-from quorate.programs._schedulers import align_scheduler
-from quorate.programs._split.activation_channel import ActivationChannel, require_activations_only
-from quorate.programs._split.split_batch import SplitBatch
+from quorate.programs.common.schedulers import align_scheduler
+from quorate.programs.split.activation_channel import ActivationChannel, require_activations_only
+from quorate.programs.split.split_batch import SplitBatch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

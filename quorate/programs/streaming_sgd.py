@@ -28,22 +28,22 @@ from typing import Annotated, Literal
 
 from torch import Tensor
 
-from quorate.core._flat_views import materialize
 from quorate.core.errors import RecipeError
+from quorate.core.flat_views import materialize
 from quorate.core.node import Node
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
-from quorate.exchange.aggregators._properties import is_mean
-from quorate.exchange.codecs._properties import get_independent_block
+from quorate.exchange.aggregators.common.properties import is_mean
+from quorate.exchange.codecs.common.properties import get_independent_block
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
-from quorate.programs._load_balancing import LoadBalancer, weights_at
-from quorate.programs._local_steps.change_buckets import require_suitable_codec
-from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.stream_averager import StreamAverager
-from quorate.programs._local_steps.worker import LocalSteps
-from quorate.programs._scaling.lateness import Effort
-from quorate.programs._transfer import choose_state_device
+from quorate.programs.common.load_balancing import LoadBalancer, weights_at
+from quorate.programs.common.transfer import choose_state_device
+from quorate.programs.local_steps.change_buckets import require_suitable_codec
+from quorate.programs.local_steps.stream_averager import StreamAverager
+from quorate.programs.local_steps.worker import LocalSteps
+from quorate.programs.scaling.lateness import Effort
+from quorate.programs.scaling.rounds import Rounds
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer

@@ -19,11 +19,11 @@ from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import branch, leaf
-from quorate.exchange.codecs._properties import load_cpu_kernels
+from quorate.exchange.codecs.common.properties import load_cpu_kernels
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Messages, PlainStepSetup, Plan, Traits, with_model_check, with_plan, with_traits
-from quorate.programs._load_balancing import LoadBalancer
-from quorate.programs._whole_batch import WholeBatch
+from quorate.programs.common.load_balancing import LoadBalancer
+from quorate.programs.common.whole_batch import WholeBatch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -54,11 +54,11 @@ def _plan(
         messages=Messages("gradient"),
     )
     if auxiliary:
-        from quorate.programs._auxiliary import plan_auxiliary
+        from quorate.programs.common.auxiliary import plan_auxiliary
 
         plan = plan_auxiliary(plan, auxiliary, exchange)
     if target_batch:
-        from quorate.programs._target_batch import plan_target_batch
+        from quorate.programs.common.target_batch import plan_target_batch
 
         plan = plan_target_batch(plan, target_batch, batch, load_balancing, exchange)
     return plan
@@ -113,11 +113,11 @@ async def synchronous_sgd(
     """
     trainers = node
     if auxiliary:
-        from quorate.programs import _auxiliary
+        from quorate.programs.common import auxiliary as auxiliary_peers
 
-        exchange = await _auxiliary.connect(node, exchange, auxiliary)
+        exchange = await auxiliary_peers.connect(node, exchange, auxiliary)
         if node.rank >= node.size - auxiliary:
-            return await _auxiliary.sum_gradients(node, training, exchange, steps)
+            return await auxiliary_peers.sum_gradients(node, training, exchange, steps)
         trainers = node.among(range(node.size - auxiliary))
 
     update = optimizer.update(training.layout)
@@ -134,7 +134,7 @@ async def synchronous_sgd(
     for step in range(start, steps):
         context = StepContext(step, node.rank, node.size, training.rand)
         if target_batch:
-            from quorate.programs._target_batch import accumulate
+            from quorate.programs.common.target_batch import accumulate
 
             loss, gradient = await accumulate(trainers, training, parameters, step, target_batch, int(batch))
             weights = None
@@ -149,7 +149,7 @@ async def synchronous_sgd(
             loss = whole.scale_loss(loss, samples, balancer.sizes)
             weights = balancer.weights  # a script's are known only after its backward pass
         if auxiliary:
-            weights = _auxiliary.pad_weights(weights, trainers.size, auxiliary)
+            weights = auxiliary_peers.pad_weights(weights, trainers.size, auxiliary)
 
         aggregate, codec_state = await exchange(node, gradient, codec_state, context, weights)
         del gradient  # it is as large as the model, like the aggregate

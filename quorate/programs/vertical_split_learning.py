@@ -45,9 +45,9 @@ from quorate.core.trees import branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.differential.randomness import keyed_stream, shuffle_entries
 from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
-from quorate.programs._split.activation_channel import ActivationChannel, require_activations_only
-from quorate.programs._split.key_matching import matched_rows
-from quorate.programs._split.party_batch import PartyBatch, PartyRows
+from quorate.programs.split.activation_channel import ActivationChannel, require_activations_only
+from quorate.programs.split.key_matching import matched_rows
+from quorate.programs.split.party_batch import PartyBatch, PartyRows
 from quorate.tasks import Data
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.vertical import TOP, PartyData, PartyTables, no_common_rows

@@ -24,11 +24,11 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, NoClientsLeft, Reply, Request, Server
-from quorate.federated._failures import FailureLog
 from quorate.federated.auditing.audits import require_sent_forgeries
 from quorate.federated.auditing.gradient_audits import GradientAudits
 from quorate.federated.batch_shares import BatchShares
 from quorate.federated.client import gradient_client
+from quorate.federated.failures import FailureLog
 from quorate.federated.participants import Participants, clients_of_same_participant
 from quorate.federated.sample_gradient import FIRST, SAMPLES
 from quorate.federated.server_model import ServerModel

@@ -16,7 +16,7 @@ from quorate.proofs import merkle
 from quorate.proofs.claim import Claim, Job, differing_settings
 from quorate.proofs.state import State
 from quorate.tasks import Data
-from quorate.tasks.data._reading import digest_batch, is_one_row, read_sample, require_repeatable
+from quorate.tasks.data.reading import digest_batch, is_one_row, read_sample, require_repeatable
 
 
 class Procedure(Protocol):

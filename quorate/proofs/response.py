@@ -9,9 +9,9 @@ from pydantic import Field
 from safetensors.torch import save
 from torch import Tensor
 
-from quorate.core._own_inputs import require_no_input
 from quorate.core.errors import DataError
 from quorate.core.files import read_bounded, write_atomically
+from quorate.core.own_inputs import require_no_input
 from quorate.proofs import claim as claims
 from quorate.proofs.challenge import Challenge
 from quorate.proofs.claim import Claim, Digest, Document, read_document, write_document

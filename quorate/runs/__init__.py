@@ -4,7 +4,7 @@ Follow a recipe through the simulator:
 
 1. `cli/runs.py` handles `quorate run first_run`, and `runs/run.py` creates the run's folder.
 2. `runs/recipe/recipe.py` reads the recipe, and `core/registry.py` finds each component by its file name.
-3. `runs/_preparation/` loads the task, refuses what can't work, and runs the self-check. Every engine starts a recipe
+3. `runs/preparation/` loads the task, refuses what can't work, and runs the self-check. Every engine starts a recipe
    this way.
 4. `runs/open_run.py` combines the engine (`runs/engines/simulator.py`) with the *workload* (`runs/workloads/`), which
    says whether the model is replicated, divided or federated.

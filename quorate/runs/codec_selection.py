@@ -27,8 +27,8 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.codec_candidates import DENSE, build_candidate, measure_codec_cost
 from quorate.exchange.codec_choice import Choice, CodecCost, LinkModel, Way, choose
 from quorate.exchange.codecs import Codec
-from quorate.exchange.codecs._properties import is_placeholder
 from quorate.exchange.codecs.adaptive import Adaptive
+from quorate.exchange.codecs.common.properties import is_placeholder
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.cost_model import SIZES, equal_links, processor_seconds

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core import checkpoint
-from quorate.core._shared_state import compute_fingerprint
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.cluster import Cluster
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import to_json
 from quorate.core.jsonl import append_line, read_lines, write_lines
 from quorate.core.prng import Rand
+from quorate.core.shared_state import compute_fingerprint
 from quorate.core.trees import Tree
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.fault_schedule import FaultSchedule
@@ -35,14 +35,14 @@ from quorate.engines.trace import Trace
 from quorate.exchange.collectives import _list_peer_settings
 from quorate.programs import Plan
 from quorate.runs import run_folder
-from quorate.runs._lost_servers import describe_lost_server
 from quorate.runs.early_stopping import make_best_model
-from quorate.runs.engines._undeclared_programs import guard_shared_tensors
+from quorate.runs.lost_servers import describe_lost_server
 from quorate.runs.open_run import Log, OpenRun, build_run_exchange
-from quorate.runs.recipe._partitions import divides_at_random
+from quorate.runs.recipe.partitions import divides_at_random
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import _FINGERPRINTS, RunRecorder, restore_rank_state
 from quorate.runs.returned_model import model_at_step
+from quorate.runs.undeclared_programs import guard_shared_tensors
 from quorate.training.elastic_sampler import ElasticTraining
 
 

@@ -26,16 +26,16 @@ from quorate.engines.elastic.membership import Epoch
 from quorate.engines.elastic.node import CommittedState, ElasticNode, StateVersion, nothing_committed
 from quorate.engines.elastic.store_client import connect
 from quorate.engines.elastic.worker import ElasticWorker, Settings
-from quorate.engines.processes.interfaces import interface_towards
+from quorate.engines.interfaces import interface_towards
 from quorate.engines.processes.trace_gathering import gather_trace
 from quorate.engines.trace import Trace
 from quorate.exchange.collectives import _list_peer_settings
 from quorate.exchange.outlier_scores import OutlierScores
 from quorate.runs import run_folder
-from quorate.runs._elastic_task import load_elastic_training as load_elastic_training
-from quorate.runs._finishing import FINISHING
+from quorate.runs.elastic_task import load_elastic_training as load_elastic_training
+from quorate.runs.finishing import FINISHING
 from quorate.runs.open_run import OpenRun, Records, build_program, build_run_exchange
-from quorate.runs.recipe._partitions import divides_at_random
+from quorate.runs.recipe.partitions import divides_at_random
 from quorate.runs.recipe.recipe import Recipe, parse, translate_old_keys
 
 _MAX_STATE, _MAX_STATE_EXTRA = 64, 16 << 20  # the largest state of a member: a multiple of the parameters, plus bytes

@@ -16,22 +16,22 @@ from torch import Tensor
 from quorate.core.devices import find_device, move_model
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.registry import short
-from quorate.runs._model.exports import _example_inputs
-from quorate.runs._model.exports import to_pretrained as to_pretrained
-from quorate.runs._model.exports import to_safetensors as to_safetensors
-from quorate.runs._model.input_shapes import (
+from quorate.runs.model.exports import _example_inputs
+from quorate.runs.model.exports import to_pretrained as to_pretrained
+from quorate.runs.model.exports import to_safetensors as to_safetensors
+from quorate.runs.model.input_shapes import (
     find_class_dimension,
     judge_shapes,
 )
-from quorate.runs._model.loading import Final as Final
-from quorate.runs._model.loading import _describe_tensor
-from quorate.runs._model.loading import flat_parameters as flat_parameters
-from quorate.runs._model.loading import load as load
-from quorate.runs._model.loading import load_for_inputs as load_for_inputs
+from quorate.runs.model.loading import Final as Final
+from quorate.runs.model.loading import _describe_tensor
+from quorate.runs.model.loading import flat_parameters as flat_parameters
+from quorate.runs.model.loading import load as load
+from quorate.runs.model.loading import load_for_inputs as load_for_inputs
 from quorate.tasks import logits
-from quorate.tasks._preprocessing import choose_predictions
+from quorate.tasks.data.preprocessing import choose_predictions
 from quorate.training.gradient import Objective
-from quorate.training.metrics._by_length import run_by_length
+from quorate.training.metrics.by_length import run_by_length
 from quorate.training.metrics.evaluation import MOST_SAMPLES, outputs_on, samples_at_once
 from quorate.training.metrics.measurement import LOSS, measure_pieces
 

@@ -15,25 +15,25 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import DataError, MissingFile, QuorateError, RecipeError
 from quorate.core.log import Problem
 from quorate.runs import workloads
-from quorate.runs._preparation import Launcher, PreparedRun, Topic, prepare_run
-from quorate.runs._preparation.rehearsal import find_missing_data, rehearse
-from quorate.runs._preparation.setting_checks import refuse_unused
 from quorate.runs.costs.energy import format_energy
 from quorate.runs.engines.simulator import Simulator, _resolve_epochs
 from quorate.runs.memory.estimates import MemoryForecast
-from quorate.runs.memory.forecast import forecast_loaded, forecast_unbuilt
 from quorate.runs.memory.shortage import describe_forecast, list_shortages
+from quorate.runs.peak_memory.forecast import forecast_loaded, forecast_unbuilt
+from quorate.runs.preparation import Launcher, PreparedRun, Topic, prepare_run
+from quorate.runs.preparation.setting_checks import refuse_unused
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.sizes import require_transformer
+from quorate.runs.rehearsal import find_missing_data, rehearse
 from quorate.runs.trace_sums import Forecast, NotForecast
 from quorate.tasks.data import readable
 from quorate.tasks.data.damaged import DamagedSamples, format_skipped, skipped_facts
 from quorate.tasks.data.samples import WrongType
 from quorate.tasks.data_gate import list_pretrained_models
 from quorate.tasks.models.pretrained import without_weights
-from quorate.training._trial_pass import isolate
 from quorate.training.gradient import TaskError, describe_exception
 from quorate.training.prepared import PreparedTask
+from quorate.training.trial_pass import isolate
 
 
 def forecast(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
@@ -108,7 +108,7 @@ def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
     size = recipe.workers
     refuse_unused(recipe, size)  # also if the task can't be loaded here
     if "weights" in recipe.tables["task"] and recipe.run_rules is None:
-        from quorate.runs._model.continuing import inherit_settings
+        from quorate.runs.model.continuing import inherit_settings
 
         recipe = inherit_settings(recipe)
     task = None

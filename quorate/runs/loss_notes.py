@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from quorate.core._program_traits import get_traits
-from quorate.programs._whole_batch import takes_mean
+from quorate.core.program_traits import get_traits
+from quorate.programs.common.whole_batch import takes_mean
 from quorate.training.training import Training
 
 if TYPE_CHECKING:

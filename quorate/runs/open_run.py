@@ -16,18 +16,18 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from quorate.core._run_facts import is_simulated
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import Diverged, QuorateError, RecipeError, RunError, _RunDiverged
 from quorate.core.memory import release_freed_memory
 from quorate.core.metrics import read_directions
+from quorate.core.run_facts import is_simulated
 from quorate.engines.trace import Trace
 from quorate.exchange.collectives import _get_setting
 from quorate.exchange.exchange import Exchange
 from quorate.runs import run_folder, workloads
-from quorate.runs._model.signature_file import save_signature
 from quorate.runs.early_stopping import TrainingEnded, describe_result, make_best_model
 from quorate.runs.initial_parameters import InitialParameters
+from quorate.runs.model.signature_file import save_signature
 from quorate.runs.observers import attach_observers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress, RunRecorder
@@ -130,7 +130,7 @@ def is_divergence(error: QuorateError) -> bool:
 
 
 class _Finishing(NamedTuple):
-    """The functions that follow a run's training; see `quorate.runs._finishing`."""
+    """The functions that follow a run's training; see `quorate.runs.finishing`."""
 
     conduct_study: Callable[[OpenRun], None]
     diagnose: Callable[[OpenRun, Any, Mapping[str, float], Mapping[str, Any] | None], Mapping[str, Any]]
@@ -221,7 +221,7 @@ class OpenRun:
         if exchange is None:
             exchange = build_run_exchange(self.recipe, size, self.training, self.facts)
         if _get_setting(exchange.collective, "links") == "measured":
-            from quorate.runs._measured_links import report_links
+            from quorate.runs.measured_links import report_links
 
             exchange = report_links(exchange, self.where)
         old_rules = run_folder.has_old_rules(run_folder.read(self.where))

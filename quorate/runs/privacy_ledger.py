@@ -10,8 +10,8 @@ from secrets import token_hex
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from quorate.core._run_facts import is_simulated
 from quorate.core.prng import Rand
+from quorate.core.run_facts import is_simulated
 from quorate.exchange.exchange import Exchange
 from quorate.federated.private_updates import find_privacy, hides_losses
 from quorate.privacy import Privacy

@@ -24,7 +24,7 @@ from quorate.core.settings import ProcessSettings
 from quorate.core.stop_signals import handle_signals
 from quorate.core.torchrun import count_local_ranks
 from quorate.engines import PeerError
-from quorate.engines.processes._closed_ranks import reach_closed_ranks
+from quorate.engines.processes.closed_ranks import reach_closed_ranks
 from quorate.engines.processes.gpus import destroy_process_group, own_device
 from quorate.engines.processes.interruption import interruptible
 from quorate.engines.processes.node import ProcessNode
@@ -34,10 +34,10 @@ from quorate.engines.processes.trace_gathering import collect_trace, gather_trac
 from quorate.engines.trace import Trace
 from quorate.exchange.collectives import _get_setting
 from quorate.runs import codec_selection, run_folder
-from quorate.runs._finishing import FINISHING
-from quorate.runs._lost_servers import LostServers, select_spared
 from quorate.runs.costs.energy_counters import EnergyCounters
 from quorate.runs.early_stopping import TrainingEnded
+from quorate.runs.finishing import FINISHING
+from quorate.runs.lost_servers import LostServers, select_spared
 from quorate.runs.open_run import Log, OpenRun, Program, build_run_exchange
 from quorate.runs.recorder import Progress, merge
 from quorate.runs.resuming import folder_copies

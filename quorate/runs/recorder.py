@@ -48,7 +48,7 @@ from quorate.runs.update_histogram import Histograms
 from quorate.training.prepared import PreparedTask
 
 if TYPE_CHECKING:
-    from quorate.core._shared_state import Fingerprint
+    from quorate.core.shared_state import Fingerprint
     from quorate.runs.costs.energy_counters import EnergyCounters
     from quorate.runs.initial_parameters import InitialParameters
     from quorate.runs.stop_checkpoint import StopCheckpoint
@@ -279,7 +279,7 @@ class RunRecorder:
                 own = state_names.copy_codec_state(own)
             commits.own[rank] = own
         if self._checks_shared and self.should_checkpoint(step):
-            from quorate.core._shared_state import compute_fingerprint
+            from quorate.core.shared_state import compute_fingerprint
 
             commits.fingerprints[str(rank)] = compute_fingerprint(shared)
         committed_and_left = sum(other in commits.losses for other in self._left)
@@ -363,7 +363,7 @@ class RunRecorder:
         if self._best is not None and self._best.parameters is not None:
             facts["best"] = self._best.save(folder)
         if commits.fingerprints:
-            from quorate.core._shared_state import warn_if_different
+            from quorate.core.shared_state import warn_if_different
 
             facts[_FINGERPRINTS] = commits.fingerprints
             warn_if_different(commits.fingerprints)
@@ -542,7 +542,7 @@ def restore_rank_state(saved: Checkpoint, rank: int, shared: Tree, own: Tree, la
             raise QuorateError(f"the checkpoint of step {saved.step} does not fit the recipe: {problem}", hint)
     for facts in saved.facts:
         if _FINGERPRINTS in facts:
-            from quorate.core._shared_state import require_same
+            from quorate.core.shared_state import require_same
 
             require_same([facts[_FINGERPRINTS].get(str(rank))], saved.shared, saved.step)
     gpus = [tensor.device for tree in (shared, own) for _, tensor in leaves(tree) if tensor.is_cuda]

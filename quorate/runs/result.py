@@ -103,7 +103,7 @@ class Run:
         Raises:
             QuorateError: if the model can't be loaded, or the inputs are not what it was trained on.
         """
-        from quorate.runs._model import loading, predictor
+        from quorate.runs.model import loading, predictor
 
         if client not in self._loaded:
             self._loaded.clear()
@@ -139,7 +139,7 @@ class Run:
         Raises:
             QuorateError: if the suffix is unknown, or the model can't be loaded or written.
         """
-        from quorate.runs._model import exports, loading
+        from quorate.runs.model import exports, loading
 
         path = Path(path)
         forms = {suffix: form for form, suffix in exports.SUFFIXES.items()}
@@ -176,13 +176,13 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
         facts: the content of `run.json`.
         seconds: the total wall time that the user has waited; None: only the training time is known.
     """
-    from quorate.runs._result_text import describe_in_full
+    from quorate.runs.result_text import describe_in_full
 
     return describe_in_full(result, facts, seconds)
 
 
 def diagnosis_lines(facts: Mapping[str, Any]) -> list[str]:
     """Return the lines of a run's stored diagnosis: verdict, explanation and hint; [] if there is none."""
-    from quorate.runs._result_text import describe_diagnosis
+    from quorate.runs.result_text import describe_diagnosis
 
     return describe_diagnosis(facts)

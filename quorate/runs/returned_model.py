@@ -13,7 +13,7 @@ from quorate.core.node import Node
 from quorate.core.trees import Tree
 from quorate.exchange.exchange import Exchange
 from quorate.programs import find_ending
-from quorate.programs._endings import model_after_step
+from quorate.programs.common.endings import model_after_step
 from quorate.runs.recorder import ModelAtStep
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training

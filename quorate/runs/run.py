@@ -20,9 +20,9 @@ from quorate.core.settings import EarlyStoppingSettings
 from quorate.core.stop_signals import handle_signals
 from quorate.core.user_modules import track_imports
 from quorate.runs import engines, run_folder, workloads
-from quorate.runs._finishing import FINISHING
 from quorate.runs.devices import suggest_gpu, with_settings
 from quorate.runs.engines import Engine, Prepared
+from quorate.runs.finishing import FINISHING
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.progress import progress_bar, write_line
 from quorate.runs.recipe.recipe import Recipe, Seed, load

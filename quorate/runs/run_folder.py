@@ -59,16 +59,16 @@ import torch
 from torch import Tensor
 
 from quorate.core import checkpoint, locks
-from quorate.core._release_rules import ReleaseRules, began_before
-from quorate.core._run_facts import RunFacts
 from quorate.core.errors import QuorateError, RunError, Stopped
 from quorate.core.files import _format_recipe, parse_toml, quote_path, write_atomically, write_json
 from quorate.core.log import Problem
+from quorate.core.release_rules import ReleaseRules, began_before
+from quorate.core.run_facts import RunFacts
 from quorate.core.settings import RecordSettings, validate_settings
 from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
 from quorate.runs import workloads
-from quorate.runs._model.code_files import describe_code
+from quorate.runs.model.code_files import describe_code
 from quorate.runs.recipe.recipe import Recipe, parse, resolve, translate_old_keys
 from quorate.runs.trackers.selection import track_run
 from quorate.tasks.data import Data, digest_stride, hash_tensors

@@ -15,11 +15,11 @@ from quorate.runs.engines.simulator import adapt_to_membership, simulate_recipe
 from quorate.runs.open_run import build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import IntervalRecorder
-from quorate.training._trial_pass import isolate
 from quorate.training.prepared import PreparedTask
 from quorate.training.repeated_gradient import with_repeated_gradients
 from quorate.training.sync_periods import Period
 from quorate.training.training import Training
+from quorate.training.trial_pass import isolate
 
 _TIMED = 5  # steps by which a machine's speed is measured, after a first one
 

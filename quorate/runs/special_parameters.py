@@ -95,7 +95,7 @@ def note_unused_parameters(training: PreparedTask, plan: Plan, exchange: Exchang
     elif not plan.divided:  # workers that may join and leave have all data, but no batches yet
         unused = _find_unused_in_trial(training, torch.arange(_SAMPLES) % len(training.train))
     else:
-        from quorate.training.splitting._unused_parameters import find_unused_parameters  # imports torch.fx
+        from quorate.training.splitting.unused_parameters import find_unused_parameters  # imports torch.fx
 
         unused = find_unused_parameters(training)
     if not unused:

@@ -10,14 +10,14 @@ import polars as pl
 import torch
 from torch import Tensor
 
-from quorate.core._own_inputs import require_expendable
 from quorate.core.errors import DataError
 from quorate.core.files import quote_path, write_atomically
+from quorate.core.own_inputs import require_expendable
 from quorate.runs import final_model
 from quorate.runs.report.table_file import as_text_column
 from quorate.tasks.clicks import log_loss
-from quorate.tasks.streaming._prediction import StreamReader, name_keys
 from quorate.tasks.streaming.parsing import Samples
+from quorate.tasks.streaming.prediction import StreamReader, name_keys
 
 _BINS, _LARGEST_LOG_ODDS = 1 << 18, 16.0  # of the histogram from which the AUC is computed
 

@@ -12,13 +12,13 @@ import numpy as np
 from torch import Tensor
 
 from quorate.core import limits
-from quorate.core._own_inputs import require_expendable
 from quorate.core.errors import DataError
 from quorate.core.files import quote_path, write_atomically
-from quorate.runs._model.input_files import ARRAYS as ARRAYS
-from quorate.runs._model.input_files import read as read
-from quorate.runs._model.predictor import Table
-from quorate.runs._model.predictor import as_table as as_table
+from quorate.core.own_inputs import require_expendable
+from quorate.runs.model.input_files import ARRAYS as ARRAYS
+from quorate.runs.model.input_files import read as read
+from quorate.runs.model.predictor import Table
+from quorate.runs.model.predictor import as_table as as_table
 from quorate.runs.report.table_file import csv_text
 from quorate.tasks.data.new_rows import NewRows
 

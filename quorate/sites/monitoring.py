@@ -36,9 +36,9 @@ from quorate.network.http_server import serve_in_background
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.handshake import Log
+from quorate.sites.home.site import Site
 from quorate.sites.pages.followed import Followed
 from quorate.sites.queue.entries import Queue
-from quorate.sites.site.site import Site
 
 _LOCAL = "127.0.0.1"
 _CONNECTIONS = 16

@@ -18,8 +18,8 @@ from quorate.tasks.records import Floats, Records
 
 if TYPE_CHECKING:
     from quorate.privacy.secure_aggregation import Participant
-    from quorate.tasks._disclosure.tables.plan import PlanOutcomes
-    from quorate.tasks._table_facts import TableFacts
+    from quorate.tasks.common.table_facts import TableFacts
+    from quorate.tasks.disclosure.tables.plan import PlanOutcomes
 
 T = TypeVar("T")
 

@@ -13,12 +13,12 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate.core.settings import StudySettings
-from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic, _late_entry, survival
-from quorate.statistics._base import Renamed, add_prefix
-from quorate.statistics._cohort_groups import PREFIX, Grouping, find_grouping
-from quorate.statistics._log_rank import LogRankSums, compare_curves, describe_test
-from quorate.statistics._quartiles import CountsBelow, choose_variables, find_quartiles
+from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic, late_entry, survival
+from quorate.statistics.base import Renamed, add_prefix
 from quorate.statistics.cohort_counts import LEFT_OUT, MOST_OUTCOMES, CohortCells, CohortSums, Layout
+from quorate.statistics.cohort_groups import PREFIX, Grouping, find_grouping
+from quorate.statistics.log_rank import LogRankSums, compare_curves, describe_test
+from quorate.statistics.quartiles import CountsBelow, choose_variables, find_quartiles
 from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask, reveals_small_count, round_coarsely, withhold_means
 from quorate.tasks.columns import ByName
@@ -56,7 +56,7 @@ def build_statistics(schema: Schema, settings: StudySettings, sites: int) -> lis
         table.append(Renamed(CohortSums(grouping.layout, settings.min_cell), PREFIX, grouping.view))
         table.append(Renamed(CountsBelow(grouping.layout, tuple(filter(None, with_medians))), PREFIX, grouping.view))
     if schema.entry is not None and survival.has_curves(schema):
-        table.append(_late_entry.EntryCounts(schema, settings))
+        table.append(late_entry.EntryCounts(schema, settings))
     curves = survival.build_statistics(schema, settings, sites)
     group = survival.find_group(schema, settings)
     if group is not None:
@@ -126,7 +126,7 @@ def describe(
     if schema.entry is None or (has_rules and settings.min_cell > 1):
         estimating = survival.estimate_curves(schema, settings, shown, has_rules=has_rules, _has_test=bool(_test))
     else:
-        estimating = _late_entry.estimate_curves(schema, settings, shown)
+        estimating = late_entry.estimate_curves(schema, settings, shown)
     whole, *others = yield from estimating
     return Description(cohort, (whole.model_copy(update={"note": f"{whole.note} {_test}".strip()}), *others))
 

@@ -7,9 +7,9 @@ table. Confidence intervals use Greenwood's variance on the scale of log(-log(su
 A curve is a function of counts that are not small, and so reveals none. Events are collected until they are enough for
 a step. Censorings are collected in the same way, and a collection is placed at the time of its median row.
 On the default grid, collections end at a few round times if they can, so that all groups have numbers at risk there.
-A value is shown only if the counts prove that it is close to the exact one; see `quorate.statistics._curve_bounds`.
+A value is shown only if the counts prove that it is close to the exact one; see `quorate.statistics.curve_bounds`.
 
-Sites with rules don't send such counts. Their curves are those of `quorate.statistics._grid_curves`.
+Sites with rules don't send such counts. Their curves are those of `quorate.statistics.grid_curves`.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ import numpy as np
 
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
-from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Statistic, _grid_curves
-from quorate.statistics._advice import name_setting
-from quorate.statistics._base import Renamed, SingleQuery
-from quorate.statistics._curve_bounds import (
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Statistic, grid_curves
+from quorate.statistics.advice import name_setting
+from quorate.statistics.base import Renamed, SingleQuery
+from quorate.statistics.cohort_counts import weigh_people
+from quorate.statistics.curve_bounds import (
     TOLERANCE,
     accumulate_counts,
     add_interval,
@@ -35,10 +36,9 @@ from quorate.statistics._curve_bounds import (
     bound_survival,
     describe_withheld,
 )
-from quorate.statistics._disclosure.answers.exits import ExactTimesView, Grid
-from quorate.statistics._disclosure.answers.gate import GatedStatistic
-from quorate.statistics._grid_counts import GridCounts, GridTests, OwnGridCounts, count_on_grid
-from quorate.statistics.cohort_counts import weigh_people
+from quorate.statistics.disclosure.answers.exits import ExactTimesView, Grid
+from quorate.statistics.disclosure.answers.gate import GatedStatistic
+from quorate.statistics.grid_counts import GridCounts, GridTests, OwnGridCounts, count_on_grid
 from quorate.statistics.results import SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask
 from quorate.tasks.columns import normalize_name
@@ -351,12 +351,12 @@ def _estimate_with_rules(
         if not counted.before.upper[index + 1].any():
             continue
         if shown.group_totals[index]:
-            of_groups.append(_grid_curves.build_curve(name, counted, index + 1, settings.times, schema))
+            of_groups.append(grid_curves.build_curve(name, counted, index + 1, settings.times, schema))
         else:
             of_groups.append(_withhold_group(name, schema))
 
-    whole = _grid_curves.build_curve(ALL, counted, 0, settings.times, schema)
-    notes = [_grid_curves.describe_method(counted)]
+    whole = grid_curves.build_curve(ALL, counted, 0, settings.times, schema)
+    notes = [grid_curves.describe_method(counted)]
     if whole.note:
         notes.append(f"Curve of all rows: {whole.note}")
     if schema.has_groups:

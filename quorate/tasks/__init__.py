@@ -24,18 +24,18 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from torch import Tensor, nn
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.normalizer import IGNORED
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.settings import BufferSettings, EarlyStoppingSettings, TrainingSettings
-from quorate.tasks._placement import copy_data_to_host, copy_to_host, find_gpu
-from quorate.tasks._properties import TaskProperties as TaskProperties
+from quorate.tasks.common.properties import TaskProperties as TaskProperties
 from quorate.tasks.data import Data as Data
+from quorate.tasks.data.placement import copy_data_to_host, copy_to_host, find_gpu
 
 if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
-    from quorate.tasks._signature import Signature
+    from quorate.tasks.common.signature import Signature
     from quorate.tasks.data.new_rows import NewRows
     from quorate.tasks.models.identity import BaseIdentity
     from quorate.tasks.records import TaskRecords
@@ -124,7 +124,7 @@ class Task:
     records: TaskRecords | None = None
     rules: ReleaseRules = field(default_factory=ReleaseRules)
     _fitted: Callable[[], Mapping[str, Any]] = field(default=dict, repr=False)
-    """Returns what the task has derived from its data, as JSON; see `quorate.tasks._signature`."""
+    """Returns what the task has derived from its data, as JSON; see `quorate.tasks.common.signature`."""
     _signature: Signature | None = field(default=None, repr=False)
     """That of the finished run for which the task was loaded."""
 

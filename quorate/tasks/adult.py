@@ -16,7 +16,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.tasks import Data, Task, TaskProperties, accuracy
-from quorate.tasks.data._stored import make_placeholders
+from quorate.tasks.data.stored import make_placeholders
 from quorate.tasks.readers import find
 from quorate.tasks.readers.census import CATEGORIES, UNKNOWN, Census, read_census
 

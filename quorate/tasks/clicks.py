@@ -17,16 +17,16 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from quorate.core._auc import compute_exact_auc
+from quorate.core.auc import compute_exact_auc
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task, TaskProperties
-from quorate.tasks._preprocessing import Preprocessing
-from quorate.tasks.data._stored import make_placeholders
+from quorate.tasks.data.linear_rows import require_l2
 from quorate.tasks.data.new_rows import NewRows
+from quorate.tasks.data.preprocessing import Preprocessing
+from quorate.tasks.data.stored import make_placeholders
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.click_logs import HEADER, read_criteo, read_one_hot
 from quorate.tasks.readers.hashing import require_bits
-from quorate.tasks.readers.linear_rows import require_l2
 from quorate.tasks.readers.lines import read_lines
 from quorate.tasks.readers.tables import read_table
 
@@ -144,7 +144,7 @@ class _LogReader(Preprocessing):
 
 def _align_with_lines(rows: NewRows, path: Path) -> NewRows:
     """Add line numbers if the reader has skipped lines among the rows. A row of empty cells gets no prediction."""
-    from quorate.tasks.columns._new_rows import LINE  # whose package needs polars
+    from quorate.tasks.columns.new_rows import LINE  # whose package needs polars
 
     filled = []
     blank = []

@@ -21,13 +21,13 @@ from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.files import write_json
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task, TaskProperties
-from quorate.tasks._preprocessing import Preprocessing
 from quorate.tasks.columns import measures
 from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels
 from quorate.tasks.data.absent import AbsentData, require_wanted
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.labelled_files import LabelledFiles, list_class_folders, list_files_from_table, list_unlabelled
 from quorate.tasks.data.new_rows import NewRows
+from quorate.tasks.data.preprocessing import Preprocessing
 from quorate.tasks.data_gate.gate import get_gate
 from quorate.tasks.models import own_model
 from quorate.tasks.vision.pixel_range import check_range

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Task, TaskProperties
-from quorate.tasks.readers.linear_rows import Precision, load_rows, require_l2
+from quorate.tasks.data.linear_rows import Precision, load_rows, require_l2
 
 
 class Centroids(nn.Module):

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from quorate.tasks import Task, TaskProperties
-from quorate.tasks.readers.linear_rows import Precision, binary_linear_task
+from quorate.tasks.data.linear_rows import Precision, binary_linear_task
 
 
 @TaskProperties(has_category_weights=True)

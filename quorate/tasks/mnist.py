@@ -16,7 +16,7 @@ from torch.nn import functional
 from quorate.core.errors import DataError
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task, accuracy
-from quorate.tasks.data._stored import make_placeholders
+from quorate.tasks.data.stored import make_placeholders
 from quorate.tasks.readers import find, require_labels
 from quorate.tasks.readers.idx import read_idx
 

@@ -18,10 +18,10 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task, TaskProperties
-from quorate.tasks._signature import ENCODING, get_fitted
-from quorate.tasks.data._stored import make_placeholders
+from quorate.tasks.common.signature import ENCODING, get_fitted
+from quorate.tasks.data.linear_rows import require_l2
+from quorate.tasks.data.stored import make_placeholders
 from quorate.tasks.readers import LIMIT, find
-from quorate.tasks.readers.linear_rows import require_l2
 from quorate.tasks.readers.ratings import read_ratings
 
 INITIAL_STD = 0.1  # of the factors

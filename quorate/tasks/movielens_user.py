@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.tasks import Data, Task, TaskProperties
-from quorate.tasks._signature import ENCODING
+from quorate.tasks.common.signature import ENCODING
 from quorate.tasks.movielens import INITIAL_STD, _split_with_ids, root_mean_squared_error
 
 

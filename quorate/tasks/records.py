@@ -11,10 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
-    from quorate.tasks._disclosure.tables.plan import PlannedStudy, PlanOutcomes
-    from quorate.tasks._formula.terms import Formula
-    from quorate.tasks._table_facts import TableFacts
+    from quorate.tasks.common.table_facts import TableFacts
     from quorate.tasks.data.stratified import Splitter
+    from quorate.tasks.disclosure.tables.plan import PlannedStudy, PlanOutcomes
+    from quorate.tasks.formula.terms import Formula
 
 Floats: TypeAlias = NDArray[np.float64]
 Integers: TypeAlias = NDArray[np.int64]
@@ -38,7 +38,7 @@ class Variable:
     scale: float = 1.0
     is_date: bool = False
     _order: tuple[str, ...] = field(default=(), repr=False, compare=False)
-    """The order of the categories, if they have one; see `quorate.tasks.columns._order`."""
+    """The order of the categories, if they have one; see `quorate.tasks.columns.order`."""
 
 
 @dataclass(frozen=True)

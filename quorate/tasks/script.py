@@ -27,8 +27,8 @@ from quorate.core.errors import RecipeError, nearest
 from quorate.core.global_generators import after_import
 from quorate.core.normalizer import unwrap_loss
 from quorate.tasks import Task, TaskProperties, accuracy, accuracy_of_probabilities, own_loss
-from quorate.tasks._signature import use_stored_model
-from quorate.tasks.data._stored import make_placeholders
+from quorate.tasks.common.signature import use_stored_model
+from quorate.tasks.data.stored import make_placeholders
 from quorate.tasks.readers import require_folder
 
 _OWN_LOSS = "output.loss"

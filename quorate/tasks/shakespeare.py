@@ -18,8 +18,8 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task, TaskProperties, accuracy
-from quorate.tasks._signature import ENCODING, get_fitted
-from quorate.tasks.data._stored import make_placeholders
+from quorate.tasks.common.signature import ENCODING, get_fitted
+from quorate.tasks.data.stored import make_placeholders
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.plays import read_turns

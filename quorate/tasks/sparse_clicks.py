@@ -19,10 +19,10 @@ from torch.nn import functional
 from quorate.core.prng import Rand
 from quorate.tasks import Data, TaskProperties
 from quorate.tasks.clicks import INITIAL_STD, Model, _LogReader, area_under_curve, log_loss, require_factors, split_rows
+from quorate.tasks.data.linear_rows import require_l2
 from quorate.tasks.embeddings import SparseTask
 from quorate.tasks.embeddings.row_hashing import hashed_normal
 from quorate.tasks.readers.hashing import require_bits
-from quorate.tasks.readers.linear_rows import require_l2
 
 
 @TaskProperties(model_settings={"factors": "factorisation_machine"})

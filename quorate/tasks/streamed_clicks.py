@@ -27,15 +27,15 @@ from quorate.tasks import TaskProperties
 from quorate.tasks.clicks import TEST_SHARE, Model, area_under_curve, log_loss, require_factors
 from quorate.tasks.data import Data
 from quorate.tasks.data.absent import AbsentData, require_wanted
+from quorate.tasks.data.linear_rows import require_l2
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.embeddings import SparseTask
 from quorate.tasks.readers.hashing import require_bits
-from quorate.tasks.readers.linear_rows import require_l2
 from quorate.tasks.sparse_clicks import initial_rows
-from quorate.tasks.streaming._prediction import StreamReader
 from quorate.tasks.streaming.columns import Schema, complete_schema, read_layout
 from quorate.tasks.streaming.notes import describe_label_shift, describe_lost_numbers
 from quorate.tasks.streaming.parsing import BlockParser
+from quorate.tasks.streaming.prediction import StreamReader
 from quorate.tasks.streaming.stream import ClickStream
 
 _FIRST_ROWS = 10_000  # whose share of clicks gives the initial bias

@@ -11,7 +11,7 @@ from pathlib import Path
 from torch import Tensor
 
 from quorate.tasks import Task, TaskProperties
-from quorate.tasks.readers.linear_rows import Precision, binary_linear_task
+from quorate.tasks.data.linear_rows import Precision, binary_linear_task
 
 
 @TaskProperties(has_category_weights=True)

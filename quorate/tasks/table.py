@@ -21,25 +21,25 @@ from quorate.core.errors import MissingFile, RecipeError
 from quorate.core.log import Problem
 from quorate.core.registry import ADDED
 from quorate.tasks import Task, TaskProperties
-from quorate.tasks._disclosure.tables.plan import PlannedStudy, read_plan
-from quorate.tasks._disclosure.tables.plan_outcomes import add_outcomes
-from quorate.tasks._formula.parsing import parse_formula
-from quorate.tasks._signature import RANGES, get_fitted
 from quorate.tasks.columns import ByName, measures, normalize_name
-from quorate.tasks.columns._derived_choice import compute_extra_decay
-from quorate.tasks.columns._earlier_runs import began_before_0_6
-from quorate.tasks.columns._trained import TrainedColumns, measure_ranges
+from quorate.tasks.columns.conditions import parse_conditions
+from quorate.tasks.columns.derived_choice import compute_extra_decay
+from quorate.tasks.columns.earlier_runs import began_before_0_6
 from quorate.tasks.columns.encoding import Feature, list_surprises
 from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.split_options import get_split_options
 from quorate.tasks.columns.tables import _describe_reading, find_files, find_trained_mapping
+from quorate.tasks.columns.trained import TrainedColumns, measure_ranges
+from quorate.tasks.common.signature import RANGES, get_fitted
 from quorate.tasks.data.absent import require_wanted
 from quorate.tasks.data.new_rows import Decision
-from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data_gate import get_gate
+from quorate.tasks.disclosure.tables.plan import PlannedStudy, read_plan
+from quorate.tasks.disclosure.tables.plan_outcomes import add_outcomes
+from quorate.tasks.formula.parsing import parse_formula
 from quorate.tasks.readers.old_reading import is_old_reading
 from quorate.tasks.records import TaskRecords
-from quorate.tasks.tabular._formula_inputs import choose_inputs, convert_ranges
-from quorate.tasks.tabular.conditions import parse_conditions
+from quorate.tasks.tabular.formula_inputs import choose_inputs, convert_ranges
 from quorate.tasks.tabular.loading import Loaded, build_absent, load_table
 from quorate.tasks.tabular.models import Scaled, _choose_gain, build_model
 from quorate.tasks.tabular.outcome import (

@@ -26,21 +26,21 @@ from torch.nn import functional
 from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task, TaskProperties
-from quorate.tasks._preprocessing import Preprocessing
-from quorate.tasks._signature import get_fitted
 from quorate.tasks.columns import ByName, measures
-from quorate.tasks.columns._earlier_runs import began_before_0_6, began_before_0_10
-from quorate.tasks.columns._trained import TrainedColumns
+from quorate.tasks.columns.earlier_runs import began_before_0_6, began_before_0_10
 from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels, list_assumptions
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.tables import _describe_reading, read_rows
-from quorate.tasks.data._stored import make_placeholders
-from quorate.tasks.data._token_rows import RaggedTokens, TokenRows
+from quorate.tasks.columns.trained import TrainedColumns
+from quorate.tasks.common.signature import get_fitted
 from quorate.tasks.data.absent import AbsentData, require_wanted
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.labelled_files import extract_texts_and_labels, list_class_folders, list_unlabelled
 from quorate.tasks.data.new_rows import NewRows, find_key_column
+from quorate.tasks.data.preprocessing import Preprocessing
 from quorate.tasks.data.samples import subset
+from quorate.tasks.data.stored import make_placeholders
+from quorate.tasks.data.token_rows import RaggedTokens, TokenRows
 from quorate.tasks.data_gate.column_rules import SITE
 from quorate.tasks.models import own_model
 from quorate.tasks.readers import open_file

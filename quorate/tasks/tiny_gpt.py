@@ -19,7 +19,7 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError
 from quorate.tasks import Data, Task, TaskProperties, accuracy
-from quorate.tasks._signature import ENCODING
+from quorate.tasks.common.signature import ENCODING
 from quorate.tasks.shakespeare import load_sequences
 from quorate.tasks.tensor_parallel import Share, keep_inputs, keep_outputs
 from quorate.tasks.tensor_parallel.attention import attention_of_heads

@@ -18,22 +18,22 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.tasks import Task, accuracy
-from quorate.tasks._signature import get_fitted, get_stored_model
 from quorate.tasks.columns import Table
-from quorate.tasks.columns._trained import TrainedColumns
 from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import Kind, setting_hint
+from quorate.tasks.columns.split_options import get_split_options, use_split_options
 from quorate.tasks.columns.tables import SITE, find_files, find_mapping, read_columns, read_rows
-from quorate.tasks.data.split_options import get_split_options, use_split_options
+from quorate.tasks.columns.trained import TrainedColumns
+from quorate.tasks.common.signature import get_fitted, get_stored_model
 from quorate.tasks.data_gate import get_gate
+from quorate.tasks.data_gate.column_settings import Kind, setting_hint
 from quorate.tasks.readers import LIMIT, find, require_folder
 from quorate.tasks.readers.keys import normalize_keys
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 from quorate.tasks.vertical import PartyData, PartyModel, PartyTable, PartyTables
-from quorate.tasks.vertical._prediction import PartyEncodings, PartyPlaceholders, PartyReader
 from quorate.tasks.vertical.encoding import fit_encoding
+from quorate.tasks.vertical.prediction import PartyEncodings, PartyPlaceholders, PartyReader
 
 PARTY = "{party}"
 """The placeholder for a party's name in a file name."""

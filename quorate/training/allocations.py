@@ -13,8 +13,8 @@ from typing import Any
 
 from torch import Tensor
 
-from quorate.core._torch_internals import EagerDispatchMode
 from quorate.core.memory import LARGEST_IN_HEAP
+from quorate.core.torch_internals import EagerDispatchMode
 
 
 class Allocations(EagerDispatchMode):

@@ -9,9 +9,9 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import has_accumulation_hooks, has_gradient_hooks
 from quorate.core.layout import Layout
 from quorate.core.memory import release_freed_memory
+from quorate.core.torch_internals import has_accumulation_hooks, has_gradient_hooks
 
 _LEAST_RELEASING = 1 << 28
 """Bytes of gradients from which each backward pass releases the heap. That saves at most half of these bytes, but the

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from quorate.core._torch_internals import is_compiler_imported
+from quorate.core.torch_internals import is_compiler_imported
 
 
 class _EagerStance:

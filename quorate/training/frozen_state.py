@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import get_storage_id
+from quorate.core.torch_internals import get_storage_id
 from quorate.training.call_mode import CallMode, find_tensors
 
 _COMPARED = 64  # entries of a tensor

@@ -17,33 +17,33 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 import torch
 from torch import Tensor, nn
 
-from quorate.core._model_draws import PassSeeding
-from quorate.core._torch_internals import AnyBatchNorm
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.global_generators import Drawn
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.core.memory import is_large
 from quorate.core.missing_gradients import set_marks
+from quorate.core.model_draws import PassSeeding
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
+from quorate.core.torch_internals import AnyBatchNorm
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
-from quorate.training._model_building import build_model as build_model
-from quorate.training._passes import Passes, PassResult, compute_loss
-from quorate.training._task_errors import TaskError as TaskError
-from quorate.training._task_errors import _TaskDiverged as _TaskDiverged
-from quorate.training._task_errors import describe_exception as describe_exception
-from quorate.training._task_errors import is_device_mismatch
-from quorate.training._task_errors import report_failure as report_failure
-from quorate.training._task_errors import require_finite as require_finite
-from quorate.training._task_errors import require_scalar as require_scalar
-from quorate.training._trial_pass import Rollback, isolate
 from quorate.training.backward import Backward
 from quorate.training.call_mode import find_tensors
 from quorate.training.distance_correlation import MIN_SAMPLES, DistanceCorrelationLoss
 from quorate.training.frozen_state import FrozenSamples, UndoneWrites, frozen_parameters
 from quorate.training.losses.loss_weights import LossWeights, Normalizers, Observer, Weighting, combine_counts
+from quorate.training.model_building import build_model as build_model
+from quorate.training.passes import Passes, PassResult, compute_loss
+from quorate.training.task_errors import TaskError as TaskError
+from quorate.training.task_errors import _TaskDiverged as _TaskDiverged
+from quorate.training.task_errors import describe_exception as describe_exception
+from quorate.training.task_errors import is_device_mismatch
+from quorate.training.task_errors import report_failure as report_failure
+from quorate.training.task_errors import require_finite as require_finite
+from quorate.training.task_errors import require_scalar as require_scalar
+from quorate.training.trial_pass import Rollback, isolate
 
 if TYPE_CHECKING:
     from quorate.training.activation_checkpointing import ActivationCheckpoints
@@ -619,15 +619,15 @@ class Gradient:
             return parts
         if self.layout.buffers or self.objective.no_peek is not None:  # these depend on the whole batch
             return parts
-        from quorate.tasks.data._token_rows import TokenRows
-        from quorate.training._length_groups import divide_by_length  # which only texts need
+        from quorate.tasks.data.token_rows import TokenRows
+        from quorate.training.length_groups import divide_by_length  # which only texts need
 
         assert isinstance(data, TokenRows)
         return [group for part in parts for group in divide_by_length(part, data.texts.lengths, self._pass_cost)]
 
     @cached_property
     def _pass_cost(self) -> float:
-        from quorate.training._length_groups import estimate_pass_cost
+        from quorate.training.length_groups import estimate_pass_cost
 
         return estimate_pass_cost(self.objective.model)
 

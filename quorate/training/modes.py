@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from torch import nn
 
-from quorate.core._torch_internals import AnyBatchNorm, AnyDropout
+from quorate.core.torch_internals import AnyBatchNorm, AnyDropout
 from quorate.tasks import Task
 
 

@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from quorate.training._layer_counts import count_by_layer
 from quorate.training.gradient import apply
+from quorate.training.layer_counts import count_by_layer
 
 
 @torch.no_grad()

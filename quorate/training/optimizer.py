@@ -22,8 +22,8 @@ from quorate.core.missing_gradients import find_missing
 from quorate.core.trees import Tree, branch, leaves, map_tree
 
 if TYPE_CHECKING:
-    from quorate.training._rate_tolerance import Memory, Tolerance
-    from quorate.training._step_response import StepResponse
+    from quorate.training.rate_tolerance import Memory, Tolerance
+    from quorate.training.step_response import StepResponse
 
 _ELEMENTWISE = frozenset(
     ["sgd", "adam", "adamw", "adadelta", "adagrad", "adamax", "nadam", "radam", "rmsprop", "rprop", "asgd"]
@@ -187,21 +187,21 @@ class Optimizer:
     @property
     def _tolerance(self) -> Tolerance:
         """What streaming may change about its steps."""
-        from quorate.training._rate_tolerance import find_tolerance  # which only streaming runs need
+        from quorate.training.rate_tolerance import find_tolerance  # which only streaming runs need
 
         return find_tolerance(self._build_example())
 
     @property
     def _memory(self) -> Memory:
         """How long it remembers a gradient."""
-        from quorate.training._rate_tolerance import find_memory
+        from quorate.training.rate_tolerance import find_memory
 
         return find_memory(self._build_example())
 
     def _observe_steps(self, layout: Layout) -> StepResponse:
         """Return how its steps respond to the gradients, which a clock needs to know."""
-        from quorate.training._optimizer_trial import try_optimizer
-        from quorate.training._step_response import observe_steps
+        from quorate.training.optimizer_trial import try_optimizer
+        from quorate.training.step_response import observe_steps
 
         example = self._build_for_trial(layout)
         return observe_steps(example, try_optimizer(example))
@@ -249,7 +249,7 @@ class _Factors(NamedTuple):
             settings["lr"] = group["lr"] * self.rate
         if self.boost == 1:
             return settings
-        from quorate.training._rate_tolerance import has_decoupled_decay  # which only streaming runs need
+        from quorate.training.rate_tolerance import has_decoupled_decay  # which only streaming runs need
 
         if has_decoupled_decay(optimizer, group):
             settings["weight_decay"] = group["weight_decay"] / self.boost

@@ -20,20 +20,20 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, suggestion
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.layout import Layout
 from quorate.core.log import Problem
 from quorate.core.prng import Rand
+from quorate.core.torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.trees import Tree
 from quorate.tasks import RECORDED, Data, Task
 from quorate.tasks.own_training import FIT_ARGUMENTS, OwnTrainingTask, list_arguments
-from quorate.training._secret_randomness import REPEATABLE, randomize_generators
 from quorate.training.gradient import Gradient, TaskError, _TaskDiverged, describe_exception, require_finite
 from quorate.training.metrics.measurement import LOSS
 from quorate.training.optimizer import Optimizer
 from quorate.training.own_state import pack_state, unpack_state
+from quorate.training.secret_randomness import REPEATABLE, randomize_generators
 
 _PREFIX = "model."  # of the model's names in a layout
 _UNCHANGED = (

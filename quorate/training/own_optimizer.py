@@ -26,10 +26,10 @@ from quorate.core.layout import Layout
 from quorate.core.registry import short
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.tasks.models.module_copies import copy_module
-from quorate.training import _optimizer_parts
-from quorate.training._optimizer_trial import Behaviour, try_optimizer
-from quorate.training._rate_tolerance import Memory, Tolerance
+from quorate.training import optimizer_parts
 from quorate.training.optimizer import Optimizer, Update, _Factors, state_key
+from quorate.training.optimizer_trial import Behaviour, try_optimizer
+from quorate.training.rate_tolerance import Memory, Tolerance
 
 _STEPS = "steps"
 """The state key of the step count, which the schedule depends on."""
@@ -136,9 +136,9 @@ class OwnOptimizer(Optimizer):
         model = getattr(whole.module, "model", whole.module)
         problem = f"each worker steps only a part of the model, but the optimizer of `{self.label}`"
         try:
-            separately = _optimizer_parts.steps_parameters_separately(lambda tiny: self.build_for_model(tiny)[0], model)
+            separately = optimizer_parts.steps_parameters_separately(lambda tiny: self.build_for_model(tiny)[0], model)
         except Exception as error:  # the function may depend on the real shapes
-            built, _ = self.build_for_model(_optimizer_parts.copy_with_placeholders(model))
+            built, _ = self.build_for_model(optimizer_parts.copy_with_placeholders(model))
             if not _is_of_torch(built):
                 raise RecipeError(f"{problem} failed in a trial of that: {short(error)}", _BY_NAME) from error
             separately = True
@@ -234,14 +234,14 @@ class OwnUpdate(Update):
         assert self.layout.module is not None
         is_unbuilt = any(each.is_meta for each in self.layout.module.parameters())
         if is_unbuilt:
-            module = _optimizer_parts.copy_with_placeholders(self.layout.module)
+            module = optimizer_parts.copy_with_placeholders(self.layout.module)
         else:
             module = copy_module(self.layout.module)
         for name, parameter in module.named_parameters():
             if name in dict(self.layout.first_steps):  # the function may leave out frozen parameters
                 parameter.requires_grad_(True)
         optimizer, scheduler = self.optimizer.build_for_model(getattr(module, "model", module))
-        if is_unbuilt and _optimizer_parts.has_read_placeholders(optimizer):
+        if is_unbuilt and optimizer_parts.has_read_placeholders(optimizer):
             raise RecipeError(
                 f"`{self.optimizer.label}` reads the values of parameters, but no worker has the whole model", _BY_NAME
             )
@@ -438,7 +438,7 @@ class _PartUpdate(OwnUpdate):
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter not in own and parameter.requires_grad:
-                    parameter.data = _optimizer_parts.make_placeholder(parameter)
+                    parameter.data = optimizer_parts.make_placeholder(parameter)
                     optimizer.state.pop(parameter, None)
 
 

@@ -18,21 +18,21 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from quorate.core._precision import use_precision
-from quorate.core._torch_internals import FAKE_TENSOR_LOGGER, NEEDS_VALUES, make_fake_mode, tree_map_only
 from quorate.core.errors import QuorateError
+from quorate.core.precision import use_precision
 from quorate.core.prng import Rand
+from quorate.core.torch_internals import FAKE_TENSOR_LOGGER, NEEDS_VALUES, make_fake_mode, tree_map_only
 from quorate.tasks import Data, Task
-from quorate.tasks.data._token_rows import TokenRows
+from quorate.tasks.data.token_rows import TokenRows
 from quorate.tasks.models.frozen_weights import FrozenWeight
-from quorate.training._trial_pass import isolate
 from quorate.training.allocations import Allocations
 from quorate.training.backward import _LEAST_RELEASING
 from quorate.training.call_mode import find_tensors
 from quorate.training.gradient import Objective, apply, describe_exception
-from quorate.training.metrics._by_length import CPU_TOKENS
+from quorate.training.metrics.by_length import CPU_TOKENS
 from quorate.training.metrics.evaluation import count_held_outputs, count_samples_at_once
 from quorate.training.model_size import SMALL, count_bytes
+from quorate.training.trial_pass import isolate
 from quorate.training.unfreezing import first_steps
 
 _REAL_SAMPLES = (3, 5, 7, 11, 13, 17, 19, 23)  # of a real pass, from which a larger batch is extrapolated

@@ -8,12 +8,12 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
-from quorate.core._torch_internals import get_storage_id
 from quorate.core.prng import Rand
+from quorate.core.torch_internals import get_storage_id
 from quorate.tasks import Data
-from quorate.tasks.data._token_rows import TokenRows
-from quorate.training._trial_pass import isolate
+from quorate.tasks.data.token_rows import TokenRows
 from quorate.training.gradient import apply
+from quorate.training.trial_pass import isolate
 
 _WITH_GRADIENTS = 2.0  # times the activations: the backward pass holds gradients of the same sizes
 

@@ -12,15 +12,15 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from quorate.core._model_draws import seed_others
 from quorate.core.device_time import finish
 from quorate.core.devices import move_model
 from quorate.core.errors import QuorateError
 from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
+from quorate.core.model_draws import seed_others
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, logits
-from quorate.tasks._placement import move_loss
+from quorate.tasks.data.placement import move_loss
 from quorate.tasks.partitions import Partition, keep_groups, without_seed
 from quorate.training.data_shards import DataShards
 from quorate.training.gradient import (
@@ -49,8 +49,8 @@ from quorate.training.unfreezing import first_steps
 
 if TYPE_CHECKING:
     from quorate.tasks.models.identity import BaseIdentity
-    from quorate.training._script import Script
     from quorate.training.own_code import OwnCodeRunner
+    from quorate.training.script import Script
 
 _BUFFER_FACTORS = {"frozen": 0.0}  # of the changes of buffers, by the task's rule; 1 under the others
 _COPIES = 4  # of the parameters, that a worker needs besides activations: a gradient, and two for the optimizer
@@ -265,7 +265,7 @@ class Training:
 
     def replace_shard(self, rank: int, data: Data) -> None:
         """Replace a worker's samples by the same number of other samples, before training starts."""
-        from quorate.tasks.data._edited import EditedSamples, append_samples
+        from quorate.tasks.data.edited import EditedSamples, append_samples
 
         first = len(self.train)
         if isinstance(data, EditedSamples):

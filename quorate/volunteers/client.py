@@ -28,9 +28,9 @@ from quorate.network.addresses import format_address
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
-from quorate.runs.federation._run_rules import RELOADING
 from quorate.runs.federation.client import check_client, partitioned_training, run_with_task
 from quorate.runs.federation.handshake import Log, log_to_stderr, require_federated
+from quorate.runs.federation.run_rules import RELOADING
 from quorate.runs.recipe import recipe as recipes
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import require_harmless

@@ -7,8 +7,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.attacks import _statistics
 from quorate.attacks.alie import Alie, z_max
+from quorate.attacks.common import statistics
 from quorate.core.errors import RecipeError
 from tests.attacks.lab import one
 
@@ -25,7 +25,7 @@ def test_agrees_with_the_definition(n, d, z, seed):
 def test_the_moments_do_not_depend_on_blocks(monkeypatch):
     view = one(d=37)
     whole = Alie(1.5).forge(view)
-    monkeypatch.setattr(_statistics, "IN_CACHE", 11)
+    monkeypatch.setattr(statistics, "IN_CACHE", 11)
     torch.testing.assert_close(Alie(1.5).forge(view), whole)
 
 

@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.attacks import _statistics
+from quorate.attacks.common import statistics
 from quorate.attacks.mimic import Mimic
 from quorate.core.errors import RecipeError
 from tests.attacks.lab import one
@@ -46,7 +46,7 @@ def test_squares_that_overflow_in_float32_do_not_change_the_choice():
 def test_blocks_do_not_change_the_choice(monkeypatch):
     view = one(20, 5, 100)
     chosen = Mimic().forge(view)
-    monkeypatch.setattr(_statistics, "IN_CACHE", 40)
+    monkeypatch.setattr(statistics, "IN_CACHE", 40)
     assert torch.equal(Mimic().forge(view), chosen)
 
 

@@ -13,7 +13,7 @@ import typer
 from quorate.cli import commands, federation
 from quorate.core.errors import RunError
 from quorate.core.extras import install_command
-from quorate.loops._federation.server.server import _create_folder
+from quorate.loops.federation.server.server import _create_folder
 from quorate.network.identity import client_registry
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs import run_folder

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorate.cli.federation_attendance import approve
-from quorate.sites.site import _promise
+from quorate.sites.home import promise as promise_module
 
 
 @pytest.mark.parametrize(
@@ -13,7 +13,7 @@ from quorate.sites.site import _promise
 )
 def test_only_an_approval_repeats_the_sites_promise(monkeypatch, capsys, tmp_path, promise, refuse, shown):
     decided = SimpleNamespace(name="study", plan=None, state="waiting")
-    monkeypatch.setattr("quorate.sites.site.site.Site.decide", lambda *_: decided)
-    monkeypatch.setattr(_promise, "read_promise", lambda _: promise)
+    monkeypatch.setattr("quorate.sites.home.site.Site.decide", lambda *_: decided)
+    monkeypatch.setattr(promise_module, "read_promise", lambda _: promise)
     approve(tmp_path, "study", refuse)
     assert capsys.readouterr().out.splitlines()[:-1] == shown

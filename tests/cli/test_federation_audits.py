@@ -6,7 +6,7 @@ import pytest
 
 from quorate.cli.federation_audits import audit
 from quorate.core.errors import RecipeError
-from quorate.loops._federation.audits import command
+from quorate.loops.federation.audits import command
 from quorate.runs.federation import auditor
 
 

@@ -6,8 +6,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from quorate.cli._help import EXAMPLES, list_examples
 from quorate.cli.commands import application
+from quorate.cli.help import EXAMPLES, list_examples
 
 
 def walk(command, path=()):

@@ -6,8 +6,8 @@ import pytest
 
 import quorate
 from quorate.cli.commands import application
-from quorate.core._own_inputs import protect_inputs, require_no_input
 from quorate.core.errors import RunError
+from quorate.core.own_inputs import protect_inputs, require_no_input
 from quorate.tasks.readers import open_file
 from tests.runs.model.samples import TABLE, train, write_bert, write_table
 

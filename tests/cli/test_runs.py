@@ -4,7 +4,7 @@ import pytest
 
 from quorate.cli import federation, runs
 from quorate.core.errors import RecipeError
-from quorate.loops._federation.server.server import _create_folder
+from quorate.loops.federation.server.server import _create_folder
 from quorate.runs import run_folder
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from sklearn.metrics import roc_auc_score
 
-from quorate.core._auc import compute_binned_auc, compute_exact_auc
+from quorate.core.auc import compute_binned_auc, compute_exact_auc
 from tests.tiny import randn
 
 

@@ -3,8 +3,8 @@ from __future__ import annotations
 import torch
 
 from quorate.core import device_time
-from quorate.core._stopwatch import Stopwatch
 from quorate.core.device_time import finish, mark, seconds_between
+from quorate.core.stopwatch import Stopwatch
 
 
 class Stream:

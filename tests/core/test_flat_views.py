@@ -2,7 +2,7 @@
 
 import torch
 
-from quorate.core._flat_views import FlatView, is_narrow
+from quorate.core.flat_views import FlatView, is_narrow
 
 
 def test_a_tensor_is_narrow_below_32_bits():

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.core import _library_versions as versions
+from quorate.core import library_versions as versions
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
 from tests.packaging.lowest import ROOT, lowest_versions
@@ -45,7 +45,7 @@ def test_a_feature_may_accept_an_older_version_than_its_extra(monkeypatch):
 @pytest.mark.parametrize(
     ("file", "library"),
     [
-        ("core/_torch_internals.py", "torch"),
+        ("core/torch_internals.py", "torch"),
         ("integrations/lightning.py", "lightning"),
         ("integrations/transformers.py", "transformers"),
         ("integrations/transformers.py", "accelerate"),

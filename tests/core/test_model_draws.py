@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.core._model_draws import PassSeeding
 from quorate.core.global_generators import seed_all_temporarily
+from quorate.core.model_draws import PassSeeding
 from quorate.core.prng import Rand
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.units import Units

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from torch import nn
 
-from quorate.core._shared_models import is_shared, mark_shared
+from quorate.core.shared_models import is_shared, mark_shared
 
 
 def test_a_model_is_shared_while_any_of_its_parameters_is():

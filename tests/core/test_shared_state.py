@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from quorate.core._shared_state import FingerprintFile, compute_fingerprint, require_same
 from quorate.core.errors import QuorateError
+from quorate.core.shared_state import FingerprintFile, compute_fingerprint, require_same
 
 VALUES = torch.randn(1 << 16, generator=torch.Generator().manual_seed(0))
 

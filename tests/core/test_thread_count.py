@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import torch
 
-from quorate.core._thread_count import initialize_thread_count
+from quorate.core.thread_count import initialize_thread_count
 from tests.threads import on_threads
 
 

@@ -4,7 +4,7 @@ import numpy as np
 
 from quorate.core.prng import Rand
 from quorate.statistics import Disclosure, Site
-from quorate.statistics.regression.design import RegressionSettings, build_design
+from quorate.statistics.inputs.design import RegressionSettings, build_design
 from quorate.tasks.records import Records, Schema, Variable
 
 LIMITS = Disclosure(has_rules=True, min_sites=3, min_pair=3, max_leverage=0.95, own_min_cell=5)

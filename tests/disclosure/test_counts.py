@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 from quorate.statistics import Disclosure, run_locally
-from quorate.statistics._disclosure.screening.recoding import Recoding
+from quorate.statistics.inputs.models import Models
+from quorate.statistics.inputs.recoding import Recoding
 from quorate.statistics.regression.fit import build_statistics, fit_regression
-from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.site_sums import Moments, NewtonSums
 from quorate.statistics.regression.summary import summarize_fit
-from quorate.tasks._disclosure.language import list_unsafe_terms
+from quorate.tasks.disclosure.language import list_unsafe_terms
 from tests.disclosure.poisson_site import AT_ZERO, LIMITS, POISSON, make_site
 from tests.sites.disclosure.federation import Federation, format_recipe
 from tests.statistics.regression.studies import column, simulate

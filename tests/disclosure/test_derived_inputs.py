@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from quorate.sites._disclosure.training.input_columns import Rows, coarsen_columns
-from quorate.sites._disclosure.training.input_rows import repair_rows
+from quorate.sites.disclosure.training.input_columns import Rows, coarsen_columns
+from quorate.sites.disclosure.training.input_rows import repair_rows
 from quorate.tasks.columns.encoding import Feature
 from tests.tasks.tabular.tables import encode
 

@@ -7,14 +7,14 @@ import polars as pl
 import pytest
 import torch
 
-from quorate.statistics._disclosure.screening.ranges import list_knot_ranges, list_threshold_ranges
-from quorate.tasks._disclosure.language import list_unsafe_terms
-from quorate.tasks._disclosure.tables.undefined import blank_undefined, list_checked_atoms
-from quorate.tasks._formula.parsing import parse_formula
-from quorate.tasks._formula.splines import mark_intervals
+from quorate.statistics.disclosure.screening.ranges import list_knot_ranges, list_threshold_ranges
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns.conditions import parse_conditions
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.tabular.conditions import parse_conditions
+from quorate.tasks.disclosure.language import list_unsafe_terms
+from quorate.tasks.disclosure.tables.undefined import blank_undefined, list_checked_atoms
+from quorate.tasks.formula.parsing import parse_formula
+from quorate.tasks.formula.splines import mark_intervals
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from quorate.sites._disclosure.overlaps.guard import _select_linked
+from quorate.sites.disclosure.overlaps.guard import _select_linked
 
 
 def read_members(people):

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from quorate.tasks._disclosure.people import counting, grouping
+from quorate.tasks.people import counting, grouping
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from quorate.sites._disclosure.overlaps.differences import Sets, find_regrouped
-from quorate.sites._disclosure.overlaps.memory import Answer, KnownSet
+from quorate.sites.disclosure.overlaps.differences import Sets, find_regrouped
+from quorate.sites.disclosure.overlaps.memory import Answer, KnownSet
 from tests.sites.disclosure.federation import Federation, format_recipe
 
 JOBS = np.arange(30) % 3

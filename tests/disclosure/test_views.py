@@ -8,17 +8,17 @@ import pytest
 
 import quorate.statistics
 from quorate.federated.statistics.messages import Reason
-from quorate.sites._disclosure.requests.content_rules import find_support, judge_support
-from quorate.sites.site.rules import Rules
+from quorate.sites.disclosure.requests.content_rules import find_support, judge_support
+from quorate.sites.home.rules import Rules
 from quorate.statistics import Disclosure
-from quorate.statistics._base import Renamed
-from quorate.statistics._disclosure.answers.support import Support
-from quorate.statistics._log_rank import LogRankSums
-from quorate.statistics.regression._proportional_hazards import TimeTrends
-from quorate.statistics.regression.design import RegressionSettings, build_design
-from quorate.statistics.regression.models import Models
+from quorate.statistics.base import Renamed
+from quorate.statistics.disclosure.answers.support import Support
+from quorate.statistics.inputs.design import RegressionSettings, build_design
+from quorate.statistics.inputs.models import Models
+from quorate.statistics.log_rank import LogRankSums
+from quorate.statistics.regression.proportional_hazards import TimeTrends
 from quorate.statistics.regression.site_sums import Moments, NewtonSums
-from quorate.tasks._disclosure.people.identities import identify_records
+from quorate.tasks.people.identities import identify_records
 from quorate.tasks.records import Variable
 from tests.disclosure.poisson_site import AT_ZERO, COUNTS, LIMITS, POISSON, make_site
 from tests.sites.disclosure.federation import Federation, format_recipe
@@ -57,7 +57,7 @@ def test_only_an_unchanged_answer_from_a_listed_view_has_support():
 
 def test_no_statistic_vouches_for_itself():
     folder = Path(quorate.statistics.__file__).parent
-    for path in set(folder.rglob("*.py")) - set((folder / "_disclosure").rglob("*.py")):
+    for path in set(folder.rglob("*.py")) - set((folder / "disclosure").rglob("*.py")):
         text = path.read_text()
         assert not any(name in text for name in ("attach_support", "GatedAnswer", "Support(")), path
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorate.core import registry
-from quorate.loops._settings import IN_LOOPS
+from quorate.loops.settings import IN_LOOPS
 from quorate.runs.recipe import recipe
 
 ROOT = Path(__file__).parents[2]

@@ -8,9 +8,9 @@ import torch
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
 from quorate.engines.simulator.simulator import Simulator
-from quorate.exchange import _buckets
-from quorate.exchange._buckets import Buckets
-from quorate.exchange.codecs._properties import get_independent_block
+from quorate.exchange import buckets as buckets_module
+from quorate.exchange.buckets import Buckets
+from quorate.exchange.codecs.common.properties import get_independent_block
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.top_k import TopK
@@ -23,7 +23,7 @@ BLOCKWISE = [codec for name in NAMES for codec in of_name(name) if get_independe
 @pytest.mark.integration
 @pytest.mark.parametrize("codec", [*BLOCKWISE, *map(ErrorFeedback, BLOCKWISE)], ids=str)
 def test_buckets_have_the_bits_of_the_whole_update(codec, monkeypatch):
-    monkeypatch.setattr(_buckets, "ENTRIES_PER_WORKER", 1)
+    monkeypatch.setattr(buckets_module, "ENTRIES_PER_WORKER", 1)
     d = 8 * max(64, get_independent_block(codec)) + 13
     layout = Layout((("weight", torch.Size([d]), 0), ("mean", torch.Size([3]), d)), d + 3, torch.float32, buffers=3)
     exchange = Exchange(codec).laid_out(layout)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import QuorateError
 from quorate.core.trees import flatten
-from quorate.exchange._named_buckets import bucket_layout, join_state, split_state
+from quorate.exchange.named_buckets import bucket_layout, join_state, split_state
 from tests.tiny import randn
 
 SHAPES = [(f"layer{number}.weight", torch.Size((number + 1, 3))) for number in range(6)]

@@ -12,7 +12,8 @@ from quorate.core.errors import RunError
 from quorate.core.node import Node
 from quorate.core.prng import Rand, StepContext
 from quorate.engines.simulator.simulator import Simulator
-from quorate.exchange.codecs import Codec, _quantizer
+from quorate.exchange.codecs import Codec
+from quorate.exchange.codecs.common import quantizer
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.sampled_k import SampledK
@@ -25,7 +26,7 @@ INT8, SAMPLED_K = Int8(BLOCK), SampledK(0.05)
 
 @pytest.fixture(autouse=True)
 def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_quantizer, "_ON_CPU", 4096)
+    monkeypatch.setattr(quantizer, "_ON_CPU", 4096)
     monkeypatch.setattr(top_k, "_PIECE", 4096)
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import torch
 
 from quorate.federated.pooled_measures import list_pooled_measures
-from quorate.statistics._disclosure.measures import MeasuredRows
+from quorate.statistics.disclosure.measures import MeasuredRows
 from quorate.tasks.records import Schema, Variable
 
 ROWS = MeasuredRows(SimpleNamespace(origins=None), torch.arange(50), (5,))

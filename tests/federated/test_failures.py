@@ -7,8 +7,8 @@ import torch
 
 from quorate.core.errors import Diverged, RecipeError, RunError
 from quorate.federated import ClientFailure, NoClientsLeft
-from quorate.federated._failures import FailureLog
 from quorate.federated.algorithms.fed_avg import FedAvg
+from quorate.federated.failures import FailureLog
 from quorate.federated.round_log import read_rounds
 from tests.conformance.federated.models import build_tables, simulate
 

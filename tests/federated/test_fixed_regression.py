@@ -9,9 +9,9 @@ import torch
 from scipy import special
 
 from quorate.core.prng import Rand
-from quorate.federated._fixed_model import _FixedModel, find_scored_outcome
+from quorate.federated.fixed_model import _FixedModel, find_scored_outcome
 from quorate.statistics import Site
-from quorate.tasks._formula.parsing import parse_formula
+from quorate.tasks.formula.parsing import parse_formula
 from quorate.tasks.records import Records, Schema, Variable
 
 LOGISTIC = Schema((Variable("dose"),), Variable("died", ("no", "yes")), event=1, _scored_family="logistic")

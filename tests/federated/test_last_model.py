@@ -5,7 +5,7 @@ import json
 import pytest
 from safetensors.torch import load_file
 
-from quorate.federated import _scoring
+from quorate.federated import scoring
 from quorate.federated.statistics.attempts import Incomplete, Missing
 from quorate.runs import run_folder
 from tests.runs.federation.given_model import SECURE, run_simulated
@@ -47,7 +47,7 @@ def test_clients_that_cannot_score_the_last_model_cause_a_warning(tmp_path, monk
     async def fail(self, format, arguments, sites, *others):
         raise Incomplete(dict.fromkeys(sites, Missing("error", "its disk is full")))
 
-    monkeypatch.setattr(_scoring._MarkedAttempts, "run", fail)
+    monkeypatch.setattr(scoring._MarkedAttempts, "run", fail)
     where, weight = train(tmp_path, 0.1)
     assert weight == pytest.approx(0.6)
     assert "its disk is full" in run_folder.read(where)["selection_warning"]

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 import pytest
 import torch
 
-from quorate.core._release_rules import RULES_OF_0_4
+from quorate.core.release_rules import RULES_OF_0_4
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.client import make_client
 from quorate.federated.round_log import read_rounds

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from quorate.exchange.exchange import Exchange
-from quorate.federated._scoring import Scoring, encode_mean
+from quorate.federated.scoring import Scoring, encode_mean
 from quorate.federated.statistics.messages import Sums
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from quorate.federated._seen_rows import exceeds_chance, has_seen_test_rows
+from quorate.federated.seen_rows import exceeds_chance, has_seen_test_rows
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import simulate

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from quorate import distributed
-from quorate.exchange import _buckets
-from quorate.programs._local_steps import change_buckets, skew
+from quorate.exchange import buckets
+from quorate.programs.local_steps import change_buckets, skew
 from tests import emulated_gpu
 from tests.gpu import costs
 from tests.gpu.machine import IS_REAL, join_nccl, use_kernels
@@ -20,7 +20,7 @@ def case_steps_need_little_memory_and_no_host_reads(folder):
     join_nccl()
     width = costs.WIDTH // 8
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_buckets, "ENTRIES_PER_WORKER", _buckets.ENTRIES_PER_WORKER // 64)
+        patch.setattr(buckets, "ENTRIES_PER_WORKER", buckets.ENTRIES_PER_WORKER // 64)
         alone = costs.measure(width)
         synchronous = costs.measure(width, "synchronous_sgd", scales=True)
         encoded = costs.measure(width, "synchronous_sgd", scales=True, codec="int8")

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 from quorate import distributed
-from quorate.core._torch_internals import get_backward_pass_id
+from quorate.core.torch_internals import get_backward_pass_id
 from tests.emulated_gpu import record_host_reads
 from tests.gpu.machine import join_nccl
 

@@ -18,7 +18,7 @@ import quorate
 from quorate import distributed
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines.processes.same_on_all import require_same
-from quorate.loops.group._joining import join_processes
+from quorate.loops.group.joining import join_processes
 from tests.gpu import plain
 from tests.gpu.machine import IS_REAL, join_nccl, start_rank, use_kernels
 from tests.gpu.plain import PROGRAMS, STEPS, assert_close, flatten, make_model, make_optimizer, train, train_plainly

@@ -7,8 +7,8 @@ import sys
 import pytest
 import torch
 
-from quorate.cli._gpu_check import check, codecs
-from quorate.cli._gpu_check.findings import Mismatch, read_findings, run_check
+from quorate.cli.gpu_check import check, codecs
+from quorate.cli.gpu_check.findings import Mismatch, read_findings, run_check
 from quorate.core.errors import QuorateError
 from tests import emulated_gpu
 from tests.cli.machine_check.launch import check_nodes, list_states
@@ -48,12 +48,12 @@ def test_the_check_of_machines_starts_its_processes_on_the_gpus(tmp_path, gpus):
 
 @pytest.mark.integration
 def test_a_wrong_kernel_is_found(monkeypatch):
-    from quorate.exchange.encoding.kernels import _changes
+    from quorate.exchange.encoding.kernels import changes
 
     use_gpus(monkeypatch, 1)
     if not IS_REAL:
         emulated_gpu.use_triton(monkeypatch)
-    monkeypatch.setattr(_changes, "find_limits", lambda bits: (0.9, 1e-30, 1e30))
+    monkeypatch.setattr(changes, "find_limits", lambda bits: (0.9, 1e-30, 1e30))
     with pytest.raises(Mismatch, match="`int2` differs"):
         codecs.check_streamed_codecs(torch.device("cuda", 0))
 

@@ -14,12 +14,12 @@ from quorate.core.layout import Layout
 from quorate.engines.processes.coroutines import completed_work, drive
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
-from quorate.loops.script._model_views import ParametersView
-from quorate.loops.script._writes import Writes
-from quorate.programs._local_steps.change_buckets import make_fragments
-from quorate.programs._local_steps.fragments import join_buckets
-from quorate.programs._local_steps.gpu_costs import estimate_gpu_seconds
-from quorate.programs._local_steps.routes import AllGather, ReduceScatter, Sent
+from quorate.loops.script.model_views import ParametersView
+from quorate.loops.script.writes import Writes
+from quorate.programs.local_steps.change_buckets import make_fragments
+from quorate.programs.local_steps.fragments import join_buckets
+from quorate.programs.local_steps.gpu_costs import estimate_gpu_seconds
+from quorate.programs.local_steps.routes import AllGather, ReduceScatter, Sent
 from tests import emulated_gpu
 from tests.exchange.codecs.laws import at
 from tests.gpu.machine import IS_REAL, use_gpus

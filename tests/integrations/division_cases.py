@@ -155,8 +155,8 @@ def case_a_stream_has_one_machines_counters_and_size_of_steps(folder):
     start = get_weights(Tagger())
     for name, fit in SCRIPTS.items():
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("quorate.programs._scaling.rule.find_gain", lambda *_: 1.0)
-            patch.setattr("quorate.programs._scaling.rule.count_small_steps", lambda *_: 1.0)
+            patch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_: 1.0)
+            patch.setattr("quorate.programs.scaling.rule.count_small_steps", lambda *_: 1.0)
             model = fit(folder, STREAM | {"divide": 2})
         assert model.events == PLAIN[name].events, (name, model.events, PLAIN[name].events)
         assert sum(model.rows) < 0.75 * sum(PLAIN[name].rows), name

@@ -10,8 +10,8 @@ import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
 from quorate.core.errors import QuorateError
-from quorate.integrations._epochs import Epochs, Interval, limit_batches, must_stop
-from quorate.programs._rounds.messages import Cursor
+from quorate.integrations.epochs import Epochs, Interval, limit_batches, must_stop
+from quorate.programs.rounds.messages import Cursor
 from tests.loops.work.stand_ins import Worker, place_in_federation, run_together
 
 HOOKS = ExitStack()

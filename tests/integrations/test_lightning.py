@@ -36,8 +36,8 @@ def distributed(monkeypatch):
     monkeypatch.setattr(integration, "distributed", distributed)
     monkeypatch.setattr(integration, "log_numbers", distributed.reports.append)
     monkeypatch.setattr(integration, "overlap_sigterm_checks", nullcontext)
-    monkeypatch.setattr(integration, "_lightning_work", mock.Mock())
-    monkeypatch.setattr("quorate.integrations._lightning_shards.find_mesh", lambda _: None)
+    monkeypatch.setattr(integration, "lightning_work", mock.Mock())
+    monkeypatch.setattr("quorate.integrations.lightning_shards.find_mesh", lambda _: None)
     monkeypatch.setattr(DDPStrategy, "setup_environment", mock.Mock())
     return distributed
 

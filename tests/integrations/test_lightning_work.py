@@ -21,7 +21,7 @@ with keep_global_state():
     from lightning.pytorch.plugins.environments import LightningEnvironment
     from lightning.pytorch.trainer.states import RunningStage
 
-    from quorate.integrations._lightning_work import follow_clock, keep_training_loader_whole, require_splittable
+    from quorate.integrations.lightning_work import follow_clock, keep_training_loader_whole, require_splittable
 
 LOADER = DataLoader(range(22))
 

@@ -9,8 +9,8 @@ import pytest
 from torch.utils.data import DataLoader, IterableDataset
 
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.integrations._epochs import Interval
-from quorate.integrations._trainer_work import TrainerWork
+from quorate.integrations.epochs import Interval
+from quorate.integrations.trainer_work import TrainerWork
 from quorate.integrations.transformers import distribute
 from tests.integrations.small_trainer import ROWS, make_trainer, replace_distributed
 from tests.loops.work.stand_ins import Worker

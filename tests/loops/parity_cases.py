@@ -15,7 +15,7 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops.group._equal_optimizers import equalize_optimizer
+from quorate.loops.group.equal_optimizers import equalize_optimizer
 from tests.integrations.launch import ROOT, run_cases
 from tests.loops import habits, optimizers
 from tests.loops.transports import gather, join, on_slow_link, run_in_federation, run_in_group
@@ -301,7 +301,7 @@ def case_a_stream_has_the_same_result_if_its_own_connections_are_refused(folder)
 
     expected = train_heads(torch.optim.AdamW, AHEAD, 6)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quorate.engines.processes._socket_mesh._begin_connection", refuse)
+        patch.setattr("quorate.engines.processes.socket_mesh._begin_connection", refuse)
         with nullcontext() if join() else pytest.warns(QuorateWarning, match="refused by a firewall"):
             found = train_heads(torch.optim.AdamW, AHEAD, 6)
     torch.testing.assert_close(found, expected, rtol=0, atol=0)

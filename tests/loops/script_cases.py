@@ -17,7 +17,7 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops.group import _meetings
+from quorate.loops.group import meetings
 from tests.integrations.launch import gather, is_same_on_both, run_cases
 from tests.loops import habits
 
@@ -195,7 +195,7 @@ def case_a_saved_module_is_that_of_plain_pytorch(folder):
 
 def case_a_frameworks_save_on_rank_zero_alone_does_not_wait_for_a_barrier(folder):
     rank = join()
-    _meetings._FIRST_PATIENCE = 0.2
+    meetings._FIRST_PATIENCE = 0.2
     for settings in ({}, {"program": "diloco", "period": 2}):
         model, optimizer = habits.create()
         saved = []

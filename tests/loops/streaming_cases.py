@@ -18,8 +18,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.exchange.encoding import _cpu_kernels
-from quorate.programs._auto import choice
+from quorate.exchange.encoding import cpu_kernels
+from quorate.programs.auto_choice import choice
 from tests.integrations.launch import OWN_MODEL, flatten, run_cases
 from tests.loops.federation import machines, scripts
 from tests.loops.guest_program import OUTER, assert_same, average, create, save, train, train_diloco_by_hand
@@ -233,11 +233,11 @@ def case_workers_with_and_without_kernels_get_the_same_bits(folder):
     found = []
     for has_kernels in (False, rank > 0):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(_cpu_kernels, "_loops", None)
+            patch.setattr(cpu_kernels, "_loops", None)
             if not has_kernels:
-                patch.setattr(_cpu_kernels, "load", lambda: None)
+                patch.setattr(cpu_kernels, "load", lambda: None)
             found.append(train_wide(torch.float32, "int2"))
-            assert _cpu_kernels.usable(found[-1]) == (has_kernels and _cpu_kernels.is_installed())
+            assert cpu_kernels.usable(found[-1]) == (has_kernels and cpu_kernels.is_installed())
     assert torch.equal(*found)
 
 

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.loops._step.boost import Boost, RateFactors
-from quorate.loops._step.trials import GainTrials
-from quorate.loops.script._clock import Clock
-from quorate.training._optimizer_trial import Behaviour
-from quorate.training._step_response import observe_steps
+from quorate.loops.script.clock import Clock
+from quorate.loops.step.boost import Boost, RateFactors
+from quorate.loops.step.trials import GainTrials
+from quorate.training.optimizer_trial import Behaviour
+from quorate.training.step_response import observe_steps
 
 
 @pytest.mark.parametrize(("betas", "plain_steps"), [((0.9, 0.999), 4), ((0.9, 0.95), 1), ((0.99, 0.99), 4)])

@@ -5,12 +5,12 @@ import torch
 from torch import nn
 
 from quorate.core.layout import Layout
-from quorate.exchange._named_buckets import bucket_layout
-from quorate.loops.script._compensation import CompensationView
-from quorate.loops.script._model_views import ParametersView
-from quorate.loops.script._watched import WatchedScript
-from quorate.programs._local_steps.remainders import restore_rounding, view_unrounded
-from quorate.training._optimizer_trial import Compensation
+from quorate.exchange.named_buckets import bucket_layout
+from quorate.loops.script.compensation import CompensationView
+from quorate.loops.script.model_views import ParametersView
+from quorate.loops.step.watched import WatchedScript
+from quorate.programs.local_steps.remainders import restore_rounding, view_unrounded
+from quorate.training.optimizer_trial import Compensation
 from tests.loops import optimizers
 
 

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from quorate.core.errors import QuorateError
-from quorate.loops._federation.worker import loop as federated
-from quorate.loops._work.work import OPEN
 from quorate.loops.distributed import distributed
+from quorate.loops.federation.worker import loop as federated
 from quorate.loops.group.split_batches import split_batches
+from quorate.loops.work.work import OPEN
 from tests.forked import as_torchrun
 from tests.integrations.launch import in_tiers, require_cases_pass
 

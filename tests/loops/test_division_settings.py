@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import RecipeError
-from quorate.loops._division_settings import DivisionSettings
 from quorate.loops.distributed import _read_division, _read_settings
+from quorate.loops.division_settings import DivisionSettings
 
 
 def read(program, federation, **settings):

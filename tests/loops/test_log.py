@@ -5,38 +5,38 @@ import pytest
 import torch
 
 from quorate.core.errors import QuorateWarning
-from quorate.loops import _log
+from quorate.loops import log
 
 
 @pytest.fixture(autouse=True)
 def no_open_loop(monkeypatch):
-    monkeypatch.setattr(_log, "RECEIVERS", [])
-    monkeypatch.setattr(_log, "_DROPPED", set())
+    monkeypatch.setattr(log, "RECEIVERS", [])
+    monkeypatch.setattr(log, "_DROPPED", set())
 
 
 def test_only_the_innermost_loop_gets_values_and_keywords_win():
     outer, inner = [], []
-    _log.RECEIVERS.extend([outer.append, inner.append])
-    _log.set_late_warning(True)
-    _log.log()
-    _log.log({"a": 1, "b": np.array([2.0])}, a=3)
+    log.RECEIVERS.extend([outer.append, inner.append])
+    log.set_late_warning(True)
+    log.log()
+    log.log({"a": 1, "b": np.array([2.0])}, a=3)
     assert (outer, inner) == ([], [{"a": 3, "b": 2}])
     assert type(inner[0]["b"]) is float
 
 
 def test_a_name_has_1_to_64_characters():
-    assert [_log.is_name("x" * each) for each in (0, 1, 64, 65)] == [False, True, True, False]
+    assert [log.is_name("x" * each) for each in (0, 1, 64, 65)] == [False, True, True, False]
 
 
 def test_a_value_is_one_real_number():
-    assert all(map(_log.is_number, [torch.ones(1, 1), np.uint8(1), np.ones(1, int), np.True_]))
-    assert not any(map(_log.is_number, [torch.ones(0), torch.tensor(1j), np.ones(2), np.ones(0), np.array(1j), 1j]))
+    assert all(map(log.is_number, [torch.ones(1, 1), np.uint8(1), np.ones(1, int), np.True_]))
+    assert not any(map(log.is_number, [torch.ones(0), torch.tensor(1j), np.ones(2), np.ones(0), np.array(1j), 1j]))
 
 
 @pytest.mark.parametrize(("values", "reason"), [({"list": [1]}, "not one number"), ({"": 1}, "1 to 64")])
 def test_a_dropped_value_is_explained_only_in_a_federation(values, reason):
-    _log.log_numbers(values)
-    _log.RECEIVERS.append(print)
-    _log.log_numbers({"text": "a", "absent": None})
+    log.log_numbers(values)
+    log.RECEIVERS.append(print)
+    log.log_numbers({"text": "a", "absent": None})
     with pytest.warns(QuorateWarning, match=reason):
-        _log.log_numbers(values)
+        log.log_numbers(values)

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from quorate.core.errors import QuorateWarning
-from quorate.loops._script_warnings import warn_in_script
-from quorate.loops.group._loop_state import warn
+from quorate.loops.group.loop_state import warn
+from quorate.loops.script_warnings import warn_in_script
 
 
 def test_a_warning_from_within_the_library_names_the_scripts_file():

@@ -6,7 +6,7 @@ import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
-from quorate.loops._settings import LoopSettings
+from quorate.loops.settings import LoopSettings
 from quorate.training.outer_optimizers.momentum import Momentum
 
 

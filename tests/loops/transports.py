@@ -11,7 +11,7 @@ import pytest
 import torch.distributed as dist
 
 import quorate
-from quorate.programs._auto import choice, drift
+from quorate.programs.auto_choice import choice, drift
 from tests.loops.federation.virtual import World
 
 

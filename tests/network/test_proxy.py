@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RecipeError
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc import renewal
 from quorate.engines.grpc.client import FederationClient

@@ -125,7 +125,7 @@ def derive_environment(main, name):
 
 def create_environments(folder, project, choice):
     """Create `main`, with all extras that can share an environment, and `flower` and `trainer` on top of it."""
-    from quorate.core._library_versions import OLDEST_FOR_TRAINER
+    from quorate.core.library_versions import OLDEST_FOR_TRAINER
 
     main = folder / "main"
     extras = project["optional-dependencies"]

@@ -57,7 +57,7 @@ def test_the_files_of_the_container_are_enough_to_build_the_package(tmp_path, co
             shutil.copy(ROOT / name, tmp_path)
     for name in re.findall(r"mkdir /source/(\w+)", containerfile):
         (tmp_path / name).mkdir()
-    assert "quorate/sites/site/site.py" in build_wheel(tmp_path)
+    assert "quorate/sites/home/site.py" in build_wheel(tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import quorate
 from quorate.core.errors import Forbidden, QuorateError, RecipeError
 from quorate.runs.federation.exit_gate import ExitGate
 from quorate.runs.recipe.recipe import resolve
-from quorate.sites.site.redaction import redact
+from quorate.sites.disclosure.redaction import redact
 
 ROOT = Path(quorate.__file__).parent
 PUBLIC_VALUES = Path(__file__).with_name("public_values.txt")

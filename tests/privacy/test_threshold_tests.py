@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from quorate.privacy import _threshold_tests as threshold_tests
+from quorate.privacy import threshold_tests
 
 KEY = b"key of the sites"
 

@@ -16,7 +16,7 @@ import quorate
 from quorate.core import registry
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.runs.recipe.recipe import resolve
-from quorate.runs.recipe.summary import summary
+from quorate.runs.recipe_summary import summary
 from tests.tasks.data_gate.task_files import SETTINGS, write_task_files
 from tests.tasks.vertical.parties import PARTIES, write_tables
 

@@ -13,8 +13,8 @@ from torch import distributed, nn
 import quorate
 from quorate.core import registry
 from quorate.core.errors import QuorateError
-from quorate.loops._settings import IN_LOOPS
-from quorate.loops.group._loop_state import RESUMABLE
+from quorate.loops.group.loop_state import RESUMABLE
+from quorate.loops.settings import IN_LOOPS
 from tests.programs.copied_components import DATA, copy_component, task
 
 SETTINGS = {"period": 2, "site_period": 1, "topology": "ring", "sites": {"ranks": [[0], [1]]}}

@@ -15,24 +15,24 @@ from quorate.engines.trace import Trace
 from quorate.exchange.aggregators.median import median
 from quorate.exchange.exchange import Exchange
 from quorate.programs import auto as auto_module
-from quorate.programs._auto.handover import HandoverNode
-from quorate.programs._auto.timings import Forecaster, Timings
-from quorate.programs._auto.ways import CHOICE, DIFFERENT_DATA, OWN_WEIGHTS, Way
-from quorate.programs._local_steps.planner import (
+from quorate.programs.auto import auto
+from quorate.programs.auto_choice.handover import HandoverNode
+from quorate.programs.auto_choice.timings import Forecaster, Timings
+from quorate.programs.auto_choice.ways import CHOICE, DIFFERENT_DATA, OWN_WEIGHTS, Way
+from quorate.programs.local_sgd import local_sgd
+from quorate.programs.local_steps.planner import (
     Workers,
 )
-from quorate.programs.auto import auto
-from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.runs.returned_model import model_at_step
 from quorate.tasks.digits import digits
 from quorate.tasks.partitions.by_size import by_size
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.partitions.shards import shards
-from quorate.training._rate_tolerance import Tolerance
-from quorate.training._script import Data
 from quorate.training.optimizer import Optimizer
 from quorate.training.own_optimizer import OwnOptimizer
+from quorate.training.rate_tolerance import Tolerance
+from quorate.training.script import Data
 from quorate.training.training import Training
 from tests.programs.recorders import Memory
 from tests.tiny import classes, simulate, training
@@ -141,7 +141,7 @@ def test_adaptive_optimizers_take_longer_local_steps_once_these_are_stable(monke
         return await local_sgd(node, training, exchange, learning_rate=learning_rate, **more)
 
     monkeypatch.setattr("quorate.programs.auto.local_sgd", noted)
-    monkeypatch.setattr("quorate.programs._auto.timings.can_stream", lambda _: False)
+    monkeypatch.setattr("quorate.programs.auto_choice.timings.can_stream", lambda _: False)
     run(cluster(1e7, 10e-3, speeds=[1e-3] * 4), 32, optimizer=Optimizer(name, {"lr": 1e-4}))
     assert (factors[0], factors[-1]) == pytest.approx((first, last))
 
@@ -193,7 +193,7 @@ def test_an_optimizer_with_its_own_weights_exchanges_compressed_gradients(monkey
 @pytest.mark.integration
 @pytest.mark.parametrize(("as_loop", "streams"), [(True, True), (False, True), (False, False)])
 def test_an_optimizer_with_its_own_weights_leaves_the_local_steps_of_a_checkpoint(monkeypatch, as_loop, streams):
-    monkeypatch.setattr("quorate.programs._auto.timings.can_stream", lambda _: streams)
+    monkeypatch.setattr("quorate.programs.auto_choice.timings.can_stream", lambda _: streams)
     whole = Memory()
     saved = run(cluster(2e4, speeds=[0.02] * 2), 8, whole, as_loop=as_loop)[2][5]
     assert (saved.is_synchronous, saved.streams) == (False, streams)
@@ -268,7 +268,7 @@ def test_on_skewed_data_the_result_is_that_of_synchronous_sgd_and_the_reason_is_
 @pytest.mark.parametrize("period", [4, 1])
 def test_local_steps_are_tried_on_similar_data_and_given_up_if_they_are_unstable(monkeypatch, period):
     if period == 1:  # a training that is really unstable would differ from machine to machine
-        monkeypatch.setattr("quorate.programs._auto.drift._MAX_GROWTH", 0.5)
+        monkeypatch.setattr("quorate.programs.auto_choice.drift._MAX_GROWTH", 0.5)
     settings = {"made": on_digits(by_size, 3), "optimizer": Optimizer("sgd", {"lr": 0.05}), "batch": 8}
     _, _, ways = run(cluster(1e7, 20e-3, [1e-4] * 3), 40, **settings)
     assert ways[0].period == 1

@@ -30,7 +30,7 @@ from quorate.programs.redundancy.group_updates import encode_update
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
-from quorate.runs.recipe.summary import summary
+from quorate.runs.recipe_summary import summary
 from quorate.training.optimizer import Optimizer
 from tests.attacks.lab import NAMES, examples
 from tests.commands import write_recipe

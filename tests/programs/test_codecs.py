@@ -18,7 +18,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies.one_peer_exponential import one_peer_exponential
 from quorate.exchange.topologies.ring import ring
 from quorate.programs import make_plan
-from quorate.programs._deltas import is_lossless, needs_collective
+from quorate.programs.common.deltas import is_lossless, needs_collective
 from quorate.programs.parameter_servers.shard import read_clock, with_clock
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive

@@ -13,11 +13,11 @@ import quorate
 from quorate.analyses.advice.strategies import require_replaceable
 from quorate.analyses.privacy_audit.worker_views import PROGRAMS as AUDITED
 from quorate.core import registry
-from quorate.core._program_traits import get_traits
 from quorate.core.errors import QuorateWarning, RecipeError
+from quorate.core.program_traits import get_traits
 from quorate.exchange.coding_time import encoding_seconds
-from quorate.loops._settings import IN_LOOPS, LoopSettings
-from quorate.loops.group._loop_state import RESUMABLE
+from quorate.loops.group.loop_state import RESUMABLE
+from quorate.loops.settings import IN_LOOPS, LoopSettings
 from quorate.proofs.state import digest_of_state
 from quorate.runs.loss_notes import joins_batches
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure

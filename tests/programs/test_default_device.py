@@ -17,7 +17,7 @@ FACTORIES |= {"rand", "randint", "randn", "randperm"}
 def parse_loop_modules():
     """Return the syntax trees of the programs that a loop can run, and of all that they import from their folder."""
     pending = [path for path in FOLDER.glob("[a-z]*.py") if "runs_in_loop=False" not in path.read_text()]
-    pending += FOLDER.glob("_rounds/*.py")
+    pending += FOLDER.glob("rounds/*.py")
     trees = {}
     while pending:
         path = pending.pop()
@@ -40,7 +40,7 @@ def uses_default_device(node):
 @pytest.mark.slow
 def test_the_programs_of_a_loop_name_the_device_of_each_new_tensor():
     trees = parse_loop_modules()
-    assert FOLDER / "_auto" / "drift.py" in trees
+    assert FOLDER / "auto_choice" / "drift.py" in trees
     for name in ("loops", "exchange", "engines/processes", "training/sync_periods"):
         trees |= {path: ast.parse(path.read_text()) for path in (FOLDER.parent / name).rglob("*.py")}
     found = []

@@ -6,11 +6,11 @@ from math import sqrt
 
 import pytest
 
-from quorate.programs._local_steps.planner import IN_GROUP, Link, Workers, forecast_gain, plan_rounds
-from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._scaling import rule
-from quorate.programs._scaling.lateness import Effort
-from quorate.training._division import Pieces
+from quorate.programs.local_steps.planner import IN_GROUP, Link, Workers, forecast_gain, plan_rounds
+from quorate.programs.scaling import rule
+from quorate.programs.scaling.lateness import Effort
+from quorate.programs.scaling.rounds import Rounds
+from quorate.training.division import Pieces
 
 EIGHT = Pieces(8, 1, 8, micro_batches=8)
 

@@ -159,7 +159,7 @@ def test_sites_with_rules_score_a_regression_after_one_approval(tmp_path, monkey
     fit(tmp_path, {"formula": "died ~ age + log(lab) + ward"})
     federation = Federation(tmp_path, [each.to_csv(index=False) for each in NEW])
     approve_requests(monkeypatch)
-    monkeypatch.setattr("quorate.runs.federation._server_weights.download", download)
+    monkeypatch.setattr("quorate.runs.federation.server_weights.download", download)
     outcome = federation.run(format_recipe({"weights": "../regression"}, {"name": "evaluation"}))
     assert outcome.state == "finished", outcome.why
     assert "true rows" in federation.places[0].site.load(outcome.id).request["True values"]

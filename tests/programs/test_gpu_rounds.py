@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from quorate.engines.processes.coroutines import drive
-from quorate.programs._auto import gpu_rounds
-from quorate.programs._auto.ways import Way
-from quorate.programs._local_steps.gpu_costs import GpuSeconds
-from quorate.programs._local_steps.planner import (
+from quorate.programs.auto_choice import gpu_rounds
+from quorate.programs.auto_choice.ways import Way
+from quorate.programs.local_steps.gpu_costs import GpuSeconds
+from quorate.programs.local_steps.planner import (
     Link,
 )
 

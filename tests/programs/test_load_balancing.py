@@ -13,8 +13,8 @@ from quorate.core.errors import RecipeError, RunError
 from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
-from quorate.programs import _load_balancing
-from quorate.programs._load_balancing import split_by_speed
+from quorate.programs.common import load_balancing
+from quorate.programs.common.load_balancing import split_by_speed
 from quorate.programs.diloco import diloco
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
@@ -135,12 +135,12 @@ def test_elastic_training_refuses_load_balancing():
 
 
 def test_steps_that_a_gpu_has_not_finished_are_saved_with_the_latest_time(monkeypatch):
-    monkeypatch.setattr(_load_balancing, "_STEPS", 2)
-    monkeypatch.setattr(_load_balancing, "_is_reached", lambda mark: False)
+    monkeypatch.setattr(load_balancing, "_STEPS", 2)
+    monkeypatch.setattr(load_balancing, "_is_reached", lambda mark: False)
     times = iter([0.0, 5.0, 10.0, 13.0, 20.0, 21.0, 30.0, 39.0])
     node = SimpleNamespace(rank=0, size=2, now=times.__next__)
-    balancer = _load_balancing.LoadBalancer(node, training(size=2), 4, True, {}, {})
+    balancer = load_balancing.LoadBalancer(node, training(size=2), 4, True, {}, {})
     for _ in range(4):
         balancer.begin_step()
         balancer.end_step()
-    assert balancer.own_state()[_load_balancing.LOAD]["seconds"].tolist() == [5, 3, 3, 3]
+    assert balancer.own_state()[load_balancing.LOAD]["seconds"].tolist() == [5, 3, 3, 3]

@@ -13,10 +13,10 @@ from quorate.core.errors import RecipeError
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
-from quorate.programs._local_steps.all_reduce import AllReduceAverager, Fragment
-from quorate.programs._local_steps.merges import KeepProgress
-from quorate.programs._transfer import Transfer, make_buckets
+from quorate.programs.common.transfer import Transfer, make_buckets
 from quorate.programs.local_sgd import local_sgd
+from quorate.programs.local_steps.all_reduce import AllReduceAverager, Fragment
+from quorate.programs.local_steps.merges import KeepProgress
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.adaptive import Adaptive
 from quorate.training.sync_periods.every import every

@@ -6,7 +6,7 @@ from torch import nn
 
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
-from quorate.loops._settings import _build_program
+from quorate.loops.settings import _build_program
 from quorate.tasks import Data, Task
 from quorate.training.optimizer import Optimizer
 from tests.tiny import training

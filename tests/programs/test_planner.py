@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs._local_steps.planner import (
+from quorate.programs.local_steps.planner import (
     IN_GROUP,
     WITH_SERVER,
     Link,
@@ -15,7 +15,7 @@ from quorate.programs._local_steps.planner import (
     forecast_rounds,
     plan_rounds,
 )
-from quorate.programs._local_steps.settings import Rounds
+from quorate.programs.scaling.rounds import Rounds
 
 WORKERS = Workers(8, step_seconds=1.0, is_adaptive=True, adaptive_rate=True, lookahead=1.0)
 

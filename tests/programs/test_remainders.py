@@ -8,8 +8,8 @@ from torch import nn
 
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.exchange import Exchange
-from quorate.loops._settings import _build_program
-from quorate.programs._local_steps.remainders import restore_rounding, view_unrounded
+from quorate.loops.settings import _build_program
+from quorate.programs.local_steps.remainders import restore_rounding, view_unrounded
 from quorate.tasks import Data, Task
 from quorate.training.optimizer import Optimizer
 from tests.programs.catalog import assert_same

@@ -5,12 +5,12 @@ import random
 import pytest
 import torch
 
-from quorate.programs._auto.drift import Drift, Limits
-from quorate.programs._auto.script_links import list_good_links
-from quorate.programs._local_steps.planner import IN_GROUP, Link, Workers, forecast_boost, forecast_risk, plan_rounds
-from quorate.programs._local_steps.roster import Machine, differ_clearly, plan_roster
-from quorate.programs._local_steps.skew import find_skew
-from quorate.programs._scaling.lateness import find_trust
+from quorate.programs.auto_choice.drift import Drift, Limits
+from quorate.programs.auto_choice.script_links import list_good_links
+from quorate.programs.local_steps.planner import IN_GROUP, Link, Workers, forecast_boost, forecast_risk, plan_rounds
+from quorate.programs.local_steps.roster import Machine, differ_clearly, plan_roster
+from quorate.programs.local_steps.skew import find_skew
+from quorate.programs.scaling.lateness import find_trust
 
 
 def plan(machines, bits=4.0):

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.programs._rounds.messages import Hello, Schedule, Upload
-from quorate.programs._rounds.recovery import Recovery
-from quorate.programs._rounds.scripts import Scripts
-from quorate.programs._rounds.weights import Effort, compute_weights
+from quorate.programs.rounds.messages import Hello, Schedule, Upload
+from quorate.programs.rounds.recovery import Recovery
+from quorate.programs.rounds.scripts import Scripts
+from quorate.programs.rounds.weights import Effort, compute_weights
 
 
 def test_a_node_counts_by_its_processes_unless_all_batches_are_known():

@@ -18,8 +18,8 @@ from quorate.exchange.aggregators.median import median
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan, require_trainable
 from quorate.programs.server_rounds import server_rounds
-from quorate.training._rate_tolerance import Tolerance
 from quorate.training.optimizer import Optimizer
+from quorate.training.rate_tolerance import Tolerance
 from tests.programs.recorders import Memory
 from tests.tiny import classes, training
 

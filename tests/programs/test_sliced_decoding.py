@@ -15,7 +15,7 @@ from quorate.exchange.redundancy_codes.cyclic import Cyclic
 from quorate.exchange.redundancy_codes.repetition import Repetition
 from quorate.programs import make_plan
 from quorate.programs.coded_sgd import coded_sgd
-from quorate.programs.redundancy._sliced_decoding import _join_reports, count_committees, decode_in_slices
+from quorate.programs.redundancy.sliced_decoding import _join_reports, count_committees, decode_in_slices
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.programs.catalog import assert_same
 from tests.programs.coded_runs import SGD, attacked_by, run

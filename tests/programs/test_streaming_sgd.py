@@ -26,11 +26,11 @@ from quorate.exchange.codecs.sparse_sign import SparseSign
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
-from quorate.programs._local_steps.stream_averager import StreamAverager
-from quorate.programs._scaling.lateness import Effort
+from quorate.programs.local_steps.stream_averager import StreamAverager
+from quorate.programs.scaling.lateness import Effort
 from quorate.programs.streaming_sgd import streaming_sgd
-from quorate.training._script import Data, Laggards, Nodes, Stream
 from quorate.training.optimizer import Optimizer
+from quorate.training.script import Data, Laggards, Nodes, Stream
 from tests.programs.catalog import assert_same, bound
 from tests.programs.plain_streaming import (
     keep_largest_signs,

@@ -5,7 +5,7 @@ import torch
 
 from quorate.core.cluster import Cluster
 from quorate.core.trees import flatten, nest
-from quorate.programs._sync_statistics import (
+from quorate.programs.common.sync_statistics import (
     LocalStepTimer,
     distances_between,
     measure_sync_statistics,

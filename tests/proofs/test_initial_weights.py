@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from quorate.core.errors import DataError
-from quorate.proofs._initial_weights import KeptWeights, reset_layers
+from quorate.proofs.initial_weights import KeptWeights, reset_layers
 
 
 def fill(model, value):

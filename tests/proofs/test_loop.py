@@ -8,9 +8,9 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from quorate.core._shared_models import mark_shared
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.prng import Rand
+from quorate.core.shared_models import mark_shared
 from quorate.proofs import claim as claims
 from quorate.proofs import recorder
 from quorate.proofs.challenge import Challenge

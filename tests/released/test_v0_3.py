@@ -17,9 +17,9 @@ from quorate.core.errors import QuorateWarning
 from quorate.core.version import VERSION
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import load
+from quorate.sites.home.site import Site
 from quorate.sites.queue.entries import Queue
 from quorate.sites.queue.recipes import load_queued_recipe
-from quorate.sites.site.site import Site
 from tests.commands import call, result
 
 SAMPLES = Path(__file__).parent / "v0_3"

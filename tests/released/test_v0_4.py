@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from quorate.runs import run, run_folder
-from quorate.sites.site.account import Account
-from quorate.sites.site.site import Site
+from quorate.sites.home.account import Account
+from quorate.sites.home.site import Site
 from quorate.statistics.results import read_study
 from tests.commands import call
 

@@ -15,9 +15,9 @@ import pytest
 
 from quorate.core.jsonl import read_lines
 from quorate.runs import run, run_folder
+from quorate.sites.home.rules import Rules
+from quorate.sites.home.site import Site, Training, now
 from quorate.sites.site import work
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import Site, Training, now
 from quorate.statistics.results import read_study
 from tests.commands import call
 

@@ -16,10 +16,10 @@ from types import SimpleNamespace
 import pytest
 
 from quorate.runs import run
+from quorate.sites.home.rules import Rules
+from quorate.sites.home.site import Site, Training, now
 from quorate.sites.queue.entries import Queue
 from quorate.sites.site import work
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import Site, Training, now
 from quorate.statistics.results import read_study
 from tests.commands import call
 

@@ -18,8 +18,8 @@ import torch
 
 from quorate.cli.proof_arguments import read_claim
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.loops._federation.server.storage import STORE, commit, load_run, read_run
-from quorate.loops._federation.worker.model_parts import _describe_arithmetic
+from quorate.loops.federation.member.model_parts import _describe_arithmetic
+from quorate.loops.federation.server.storage import STORE, commit, load_run, read_run
 from quorate.proofs import verification
 from quorate.runs import run
 from quorate.statistics.results import read_study

@@ -16,7 +16,7 @@ import pytest
 import torch
 
 from quorate.core.jsonl import read_lines
-from quorate.loops._federation.server.storage import STORE, read_run
+from quorate.loops.federation.server.storage import STORE, read_run
 from quorate.runs import run
 from quorate.statistics.results import read_study
 from tests.commands import call

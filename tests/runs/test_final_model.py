@@ -13,7 +13,7 @@ from torch import nn
 from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.runs import final_model, run_folder
 from quorate.runs import run as runs
-from quorate.runs._model import exports
+from quorate.runs.model import exports
 from quorate.runs.recipe.recipe import load, resolve
 from quorate.tasks import Task, own_loss
 from quorate.tasks.digits import digits

@@ -6,7 +6,7 @@ from sklearn.datasets import load_breast_cancer
 
 import quorate
 from quorate.cli.inspect import report
-from quorate.runs._result_text import describe_briefly, describe_in_full
+from quorate.runs.result_text import describe_briefly, describe_in_full
 
 NOISE = {"clip_norm": 1.0, "noise_multiplier": 0.1, "ledger": "ledger.jsonl"}
 FEDERATION = {"program": {"name": "federated", "rounds": 2}, "optimizer": {"name": "adam"}}

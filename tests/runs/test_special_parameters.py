@@ -7,8 +7,8 @@ import pytest
 from quorate.core.errors import RecipeError
 from quorate.runs.recipe.recipe import resolve
 from quorate.runs.special_parameters import check_parameters
-from quorate.training._rate_tolerance import Tolerance
 from quorate.training.optimizer import Optimizer
+from quorate.training.rate_tolerance import Tolerance
 from tests.tiny import training
 
 

@@ -92,7 +92,7 @@ def test_a_missing_commit_gets_a_warning(tmp_path):
 @pytest.mark.filterwarnings("ignore:the program commits")
 @pytest.mark.usefixtures("shared_tensors")
 def test_a_run_too_large_for_copies_says_so(tmp_path, monkeypatch):
-    monkeypatch.setattr("quorate.runs.engines._undeclared_programs._MAX_COPIED_ENTRIES", 0)
+    monkeypatch.setattr("quorate.runs.undeclared_programs._MAX_COPIED_ENTRIES", 0)
     with pytest.warns(QuorateWarning, match="share the tensors"), pytest.raises(QuorateError, match="has written to"):
         simulate(tmp_path)
 

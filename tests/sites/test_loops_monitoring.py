@@ -2,10 +2,10 @@
 
 import pytest
 
-from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import ClientStatus, Status
-from quorate.sites import _loops_monitoring
-from quorate.sites._loops_monitoring import watch_loops
+from quorate.engines.grpc.training_status import TrainingStatus
+from quorate.sites import loops_monitoring
+from quorate.sites.loops_monitoring import watch_loops
 from tests.loops.federation.server.stand_ins import Clock
 
 
@@ -36,7 +36,7 @@ def test_a_halted_run_reports_its_last_measurements():
     ],
 )
 def test_a_server_is_unhealthy_while_its_run_halts_unless_it_has_just_started(monkeypatch, state, uptime, age, problem):
-    clock = Clock(monkeypatch, _loops_monitoring)
+    clock = Clock(monkeypatch, loops_monitoring)
     workers = (ClientStatus(0, "anna", state, 1.0, 2, 3, 4, 0),)
     training = TrainingStatus(40, 90, 0.0, age=age)
     watched = watch_loops(lambda: Status("run", "running", 3, None, 200.0, 60.0, None, workers, training=training))

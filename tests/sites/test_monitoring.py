@@ -11,8 +11,8 @@ import pytest
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.sites import monitoring
+from quorate.sites.home.site import Site, Training, now
 from quorate.sites.queue.entries import Queue
-from quorate.sites.site.site import Site, Training, now
 from tests.network.conftest import healthy  # noqa: F401
 
 prometheus = pytest.importorskip("prometheus_client.parser")

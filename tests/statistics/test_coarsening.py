@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from quorate.tasks._disclosure.people.grouping import _cut_groups, coarsen_by_class, coarsen_values
+from quorate.tasks.people.grouping import _cut_groups, coarsen_by_class, coarsen_values
 
 
 @pytest.mark.parametrize("seed", range(12))

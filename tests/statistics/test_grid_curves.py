@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from quorate.core.errors import Forbidden
-from quorate.sites._disclosure.requests.content_rules import find_support
-from quorate.statistics._curve_bounds import accumulate_counts, bound_survival
-from quorate.statistics._disclosure.answers.exits import Grid
-from quorate.statistics._disclosure.answers.time_grid import CENSORED, EVENT, KINDS
-from quorate.statistics._disclosure.answers.time_tree import build_tree
-from quorate.statistics._grid_counts import search_grid
+from quorate.sites.disclosure.requests.content_rules import find_support
+from quorate.statistics.curve_bounds import accumulate_counts, bound_survival
+from quorate.statistics.disclosure.answers.exits import Grid
+from quorate.statistics.disclosure.answers.time_grid import CENSORED, EVENT, KINDS
+from quorate.statistics.disclosure.answers.time_tree import build_tree
+from quorate.statistics.grid_counts import search_grid
 from tests.statistics.trials import RULES, Trial
 
 

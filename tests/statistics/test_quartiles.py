@@ -6,9 +6,9 @@ import numpy as np
 
 from quorate.core.prng import Rand
 from quorate.statistics import Site, run_locally
-from quorate.statistics._disclosure.answers.cohort_rows import RanksView
-from quorate.statistics._quartiles import CountsBelow, find_quartiles
 from quorate.statistics.cohort_counts import Layout
+from quorate.statistics.disclosure.answers.cohort_rows import RanksView
+from quorate.statistics.quartiles import CountsBelow, find_quartiles
 from quorate.tasks.records import Records, Schema, Variable
 
 SCHEMA = Schema((Variable("age"), Variable("dose")), Variable("died", ("no", "yes")), event=1)

@@ -7,10 +7,10 @@ import numpy as np
 
 from quorate.core.prng import Rand
 from quorate.core.settings import PrivacySettings, StudySettings
-from quorate.privacy.secure_aggregation._complete_sums import SURVIVED
-from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
-from quorate.statistics import Disclosure, Site, _late_entry, run_locally, survival
-from quorate.statistics._disclosure.screening.recoding import Recoding
+from quorate.privacy.secure_aggregation.common.complete_sums import SURVIVED
+from quorate.privacy.secure_aggregation.common.vaults import SimulatedSecrets
+from quorate.statistics import Disclosure, Site, late_entry, run_locally, survival
+from quorate.statistics.inputs.recoding import Recoding
 from quorate.tasks.records import Records, Schema, Variable
 
 RULES = Disclosure(has_rules=True, own_min_cell=5)
@@ -51,7 +51,7 @@ class Trial:
                 own = replace(own, get_participant=partial(secrets.participant, number, 0))
             self.sites.append(self.recoding.apply(self.schema, own))
         self.statistics = survival.build_statistics(self.schema, self.study, size)
-        self.statistics.append(_late_entry.EntryCounts(self.schema, self.study))
+        self.statistics.append(late_entry.EntryCounts(self.schema, self.study))
 
     def run(self, procedure):
         return run_locally(procedure, self.statistics, self.sites)
@@ -59,7 +59,7 @@ class Trial:
     def estimate_curves(self):
         shown = survival.ShownCounts(True, True, np.ones(10, dtype=bool), np.ones(10, dtype=bool))
         if self.schema.entry is not None and not self.has_rules:
-            return self.run(_late_entry.estimate_curves(self.schema, self.study, shown))
+            return self.run(late_entry.estimate_curves(self.schema, self.study, shown))
         arguments = self.schema, self.study, shown
         return self.run(survival.estimate_curves(*arguments, has_rules=self.has_rules))
 

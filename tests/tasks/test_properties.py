@@ -13,10 +13,10 @@ from quorate.runs import run
 from quorate.runs.federation.client import run_client
 from quorate.runs.federation.private_counts import count_privacy_charges
 from quorate.runs.recipe.recipe import resolve
-from quorate.sites.site.records import Spent
-from quorate.sites.site.violations import find_recipe_violations, find_text_violations
+from quorate.sites.disclosure.violations import find_recipe_violations, find_text_violations
+from quorate.sites.home.records import Spent
 from quorate.tasks import TaskProperties
-from quorate.tasks._properties import find_properties
+from quorate.tasks.common.properties import find_properties
 from quorate.tasks.data_gate import list_pretrained_models
 from tests.commands import call
 from tests.engines import federation_lab

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 import quorate
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RecipeError
+from quorate.core.release_rules import ReleaseRules
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.runs.recipe.recipe import resolve
-from quorate.tasks.data._token_rows import TokenRows
+from quorate.tasks.data.token_rows import TokenRows
 from quorate.tasks.text import hash_words, text
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

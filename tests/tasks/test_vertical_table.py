@@ -6,7 +6,7 @@ import torch
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.runs.recipe.recipe import resolve
-from quorate.runs.recipe.summary import summary
+from quorate.runs.recipe_summary import summary
 from quorate.tasks.vertical_table import vertical_table
 from tests.tasks.vertical.parties import write_tables
 

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from quorate.training._architecture.description import compare_architectures, describe_architecture
+from quorate.training.architecture.description import compare_architectures, describe_architecture
 
 SEEN = []
 

@@ -6,10 +6,10 @@ from torch.nn import functional
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
 from quorate.tasks import Task
-from quorate.tasks.data._token_rows import RaggedTokens, TokenRows
+from quorate.tasks.data.token_rows import RaggedTokens, TokenRows
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.text import Words
-from quorate.training._length_groups import divide_by_length, estimate_pass_cost
+from quorate.training.length_groups import divide_by_length, estimate_pass_cost
 from quorate.training.training import Training
 
 

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.training import _miniature
-from quorate.training._miniature import list_parameters, make_miniature
+from quorate.training import miniature as miniature_module
+from quorate.training.miniature import list_parameters, make_miniature
 from tests.loops.optimizers import Lookahead
 
 
@@ -142,7 +142,7 @@ def test_a_wrapper_still_shares_its_state_and_groups(weight):
 
 
 def test_an_optimizer_that_refers_to_a_data_set_is_not_copied(optimizer, monkeypatch):
-    monkeypatch.setattr(_miniature, "_MOST_OBJECTS", 50)
+    monkeypatch.setattr(miniature_module, "_MOST_OBJECTS", 50)
     optimizer.data = [[each] for each in range(50)]
     with pytest.raises(ValueError, match="too many objects"):
         make_miniature(optimizer, 2, False)

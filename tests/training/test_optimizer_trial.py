@@ -11,8 +11,8 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import RecipeError
-from quorate.training import _twins
-from quorate.training._optimizer_trial import Behaviour, try_optimizer
+from quorate.training import twins
+from quorate.training.optimizer_trial import Behaviour, try_optimizer
 from tests.loops import optimizers
 
 
@@ -219,7 +219,7 @@ def test_only_a_small_optimizer_is_tried_whole_if_its_miniature_fails(limit, fai
         if len(weight) != 20:
             raise ValueError(f"{len(weight)} entries")
 
-    monkeypatch.setattr(_twins, "_WHOLE", limit)
+    monkeypatch.setattr(twins, "_WHOLE", limit)
     found = try_optimizer(ByRule(rule, [torch.zeros(20), torch.zeros(20)]))
     assert (found.failure, found.undoes_merges) == (failure, False)
 

@@ -8,7 +8,7 @@ from torch.nn import functional
 from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
 from quorate.core.trees import flatten, nest
-from quorate.training._optimizer_trial import Behaviour
+from quorate.training.optimizer_trial import Behaviour
 from quorate.training.own_optimizer import OwnOptimizer
 from tests.loops.optimizers import OwnAdamW, StepSizeInGroup
 from tests.tiny import mlp, randn

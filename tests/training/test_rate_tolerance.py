@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.training._rate_tolerance import find_memory
 from quorate.training.optimizer import Optimizer
+from quorate.training.rate_tolerance import find_memory
 
 
 @pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RAdam])

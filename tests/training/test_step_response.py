@@ -11,8 +11,8 @@ import torch
 from torch import nn
 from torch.optim import SGD, Adam
 
-from quorate.training._optimizer_trial import Behaviour, try_optimizer
-from quorate.training._step_response import observe_steps
+from quorate.training.optimizer_trial import Behaviour, try_optimizer
+from quorate.training.step_response import observe_steps
 from tests.loops import optimizers
 
 

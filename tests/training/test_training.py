@@ -11,7 +11,7 @@ from torch.nn import functional
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, accuracy
-from quorate.tasks.data._edited import edit_samples
+from quorate.tasks.data.edited import edit_samples
 from quorate.tasks.data.samples import Samples
 from quorate.tasks.partitions.iid import iid
 from quorate.training.gradient import TaskError

@@ -19,9 +19,9 @@ from quorate.runs.recipe.given import build_recipe
 from quorate.runs.self_check import run_self_check
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
-from quorate.training._trial_pass import isolate
 from quorate.training.allocations import Allocations
 from quorate.training.training import Training
+from quorate.training.trial_pass import isolate
 
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from quorate.core import units
 from quorate.core.errors import RecipeError
-from quorate.runs.memory.forecast import forecast_loaded
 from quorate.runs.memory.shortage import find_smallest_machine
+from quorate.runs.peak_memory.forecast import forecast_loaded
 from quorate.runs.pipelines import is_pipeline
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training

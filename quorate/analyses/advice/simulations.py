@@ -7,17 +7,17 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from pathlib import Path
 
-from quorate.analyses._runs import warn_of_problem
 from quorate.analyses.advice.costs import Costs
 from quorate.analyses.advice.goal import Goal
 from quorate.analyses.advice.memory import require_memory
 from quorate.analyses.advice.store import CurveStore
 from quorate.analyses.advice.strategies import Strategy
 from quorate.analyses.advice.trial import Curve, Point, simulate
+from quorate.analyses.runs import warn_of_problem
 from quorate.core.errors import RunError
-from quorate.runs._preparation import Launcher, prepare_run
 from quorate.runs.devices import choose_shared_device, move_training
 from quorate.runs.engines.simulator import Simulator
+from quorate.runs.preparation import Launcher, prepare_run
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 

@@ -14,8 +14,8 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.mesh import Mesh
 from quorate.core.prng import Rand
-from quorate.programs._auto.ways import step_overhead
-from quorate.runs.recipe._partitions import divides_at_random
+from quorate.programs.auto_choice.ways import step_overhead
+from quorate.runs.recipe.partitions import divides_at_random
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.recipe_tables import Tables, cluster_table, minimal_tables, with_program
 from quorate.runs.recipe.slow_machines import cluster_without, fastest, slowest

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from quorate.analyses.experiments import page, tables
 from quorate.analyses.experiments.experiment import Experiment
-from quorate.core._own_inputs import protect_inputs
+from quorate.core.own_inputs import protect_inputs
 
 if TYPE_CHECKING:
     import polars

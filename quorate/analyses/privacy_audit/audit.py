@@ -14,7 +14,6 @@ from typing import Any
 
 from torch import Tensor
 
-from quorate.analyses._runs import run_temporarily
 from quorate.analyses.cache_key import compute_keys
 from quorate.analyses.part_store import PartStore
 from quorate.analyses.privacy_audit import split_attacks
@@ -22,6 +21,7 @@ from quorate.analyses.privacy_audit.attacks import OF_TABLES, PARTS, Attack
 from quorate.analyses.privacy_audit.limits import compute_bounds, noise_guarantee
 from quorate.analyses.privacy_audit.records import Record, findings_to_records
 from quorate.analyses.privacy_audit.run_views import PEER, RunViews, _prepare, record_views
+from quorate.analyses.runs import run_temporarily
 from quorate.analyses.used_files import is_unchanged, record_files
 from quorate.runs import final_model
 from quorate.runs.federation.checks.description import expected_epsilon

@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from quorate.privacy.leakage import Finding
-from quorate.privacy.leakage._joined_inputs import join_inputs
 from quorate.privacy.leakage.comparison import is_exact
 from quorate.privacy.leakage.image_quality import HIGHEST
+from quorate.privacy.leakage.joined_inputs import join_inputs
 from quorate.tasks import Task
 
 PAIRS = 8

@@ -18,12 +18,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.analyses._runs import prepare_simulation, warn_of_problem
 from quorate.analyses.privacy_audit.cost import affordable_rounds
 from quorate.analyses.privacy_audit.parties import SECONDS, Progress, learning_rate
 from quorate.analyses.privacy_audit.parties import RunViews as RunViews
 from quorate.analyses.privacy_audit.split_views import SplitRun
 from quorate.analyses.privacy_audit.worker_views import PROGRAMS, record_worker_views
+from quorate.analyses.runs import prepare_simulation, warn_of_problem
 from quorate.core.errors import RecipeError
 from quorate.core.log import Problem
 from quorate.core.messages import Message
@@ -45,7 +45,7 @@ from quorate.runs.federation.simulation import build_federation_simulator, build
 from quorate.runs.open_run import build_program
 from quorate.runs.privacy_ledger import epsilons, with_budget
 from quorate.runs.recipe.recipe import Recipe
-from quorate.tasks.data._reading import load_into_memory
+from quorate.tasks.data.reading import load_into_memory
 from quorate.training.elastic_sampler import ElasticTraining
 from quorate.training.own_code import refuse_steps
 from quorate.training.training import Training

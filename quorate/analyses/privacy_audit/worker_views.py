@@ -19,7 +19,7 @@ from quorate.core.prng import StepContext
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.leakage import Knowledge, View
 from quorate.programs import Messages
-from quorate.programs._deltas import is_lossless
+from quorate.programs.common.deltas import is_lossless
 from quorate.runs.engines.simulator import simulate_recipe
 from quorate.runs.open_run import build_run_exchange
 from quorate.runs.recipe.recipe import Recipe

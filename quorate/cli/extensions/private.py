@@ -38,11 +38,11 @@ def private(
         raise RunError("private prediction needs the package `cryptography`", install_command("federation"))
     from quorate.privacy.private_prediction.conversion import choose_classes
     from quorate.runs import final_model
-    from quorate.runs._model import predictor
+    from quorate.runs.model import predictor
     from quorate.runs.recipe.cluster_file import load_cluster
     from quorate.serving import prediction_files
-    from quorate.serving.private import _inputs
     from quorate.serving.private import simulation as private_prediction
+    from quorate.serving.private.inputs import check_on_inputs, name_largest_input
 
     if inputs is None:
         private_prediction.require_test_data(final)
@@ -63,9 +63,9 @@ def private(
         plain = choose_classes(final.module, plain)
         y = (y > 0).long().flatten() if y is not None and y.numel() == len(y) else None
         err_console.print("the model has one output: class 1 is the label 1, and class 0 the label 0 or -1")
-    final = _inputs.check_on_inputs(final, x)
+    final = check_on_inputs(final, x)
     private_prediction.offer(final)  # what is wrong with the model is not the fault of a row
-    with _inputs.name_largest_input(final, x):
+    with name_largest_input(final, x):
         if _choose_protocol(final, x, machines, protocol) is PredictionProtocol.TWO_PARTY:
             found = private_prediction.simulate_two_parties(final, x, machines)
         else:

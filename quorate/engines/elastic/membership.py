@@ -22,9 +22,9 @@ from typing import Any
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
-from quorate.core._library_versions import require_supported
 from quorate.core.errors import RunError
 from quorate.core.extras import package_install_command
+from quorate.core.library_versions import require_supported
 from quorate.engines.elastic.store_client import REPLY_TIMEOUT, Unreachable, connect, duration, with_timeout
 from quorate.engines.processes.links import Endpoint, Links, require_valid
 

@@ -22,8 +22,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.distributed_c10d import PrefixStore
 
-from quorate.core._torch_internals import reset_group_names, set_group_timeout
 from quorate.core.errors import RunError
+from quorate.core.torch_internals import reset_group_names, set_group_timeout
 from quorate.engines import Recorder
 from quorate.engines.elastic.failure_detector import FailureDetector, MembershipView, find_live_workers
 from quorate.engines.elastic.membership import HEARTBEAT_INTERVAL, Epoch, Membership, QuorumLost

@@ -15,13 +15,13 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from quorate.core._torch_internals import count_writes
 from quorate.core.cluster import Cluster, values_by_machine
 from quorate.core.errors import Diverged, QuorateError, QuorateWarning, RecipeError, RunError
 from quorate.core.prng import Rand
+from quorate.core.torch_internals import count_writes
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.engines import NullRecorder, Recorder
-from quorate.engines._aliasing_switch import always_checks_aliasing
+from quorate.engines.aliasing_switch import always_checks_aliasing
 from quorate.engines.federated_simulator.availability import ClientAvailability
 from quorate.engines.federated_simulator.requests import InFlightRequest, Phase, RequestSimulator
 from quorate.engines.federated_simulator.saved_backlog import (

@@ -14,8 +14,8 @@ import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from pydantic import ValidationError
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.messages import Message
+from quorate.core.release_rules import ReleaseRules
 from quorate.engines.grpc.protocol import Greeting, Hello
 from quorate.network.frames import HEADER_BYTES, Count, Id, MalformedMessage, MessageHeader, Name, Numbers, Specs
 from quorate.network.serialization import byte_ranges, describe_mismatch, deserialize

@@ -11,8 +11,8 @@ from typing import Any, cast
 
 from flwr.app import Message
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.messages import Message as Tensors
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.settings import FederationSettings
 from quorate.engines.flower.messages import (
     IdentityReply,

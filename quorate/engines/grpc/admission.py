@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from quorate.core._release_rules import ReleaseRules
+from quorate.core.release_rules import ReleaseRules
 from quorate.engines.grpc.protocol import (
     _UNTRAINED,
     BASE,

@@ -12,11 +12,10 @@ from typing import Any
 import grpc
 import torch
 
-from quorate.core._release_rules import ReleaseRules
-from quorate.core._thread_count import initialize_thread_count
 from quorate.core.messages import Message
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc._reconnection import ReconnectingClient
+from quorate.core.thread_count import initialize_thread_count
 from quorate.engines.grpc.auditor_protocol import METHOD, AnnouncedTask, AuditChunk, AuditorHello, AuditRequest, Verdict
 from quorate.engines.grpc.connection import (
     ClientRejected,
@@ -25,6 +24,7 @@ from quorate.engines.grpc.connection import (
     read_message,
 )
 from quorate.engines.grpc.protocol import SERVICE, End, Hello, Refusal, RunRules, Welcome
+from quorate.engines.grpc.reconnection import ReconnectingClient
 from quorate.federated import InMemoryReply, Reply, Request
 from quorate.network.channels import channel_options, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame

@@ -19,12 +19,11 @@ import grpc
 import torch
 from torch import Tensor
 
-from quorate.core._thread_count import initialize_thread_count
 from quorate.core.errors import Forbidden, QuorateError, RunError
 from quorate.core.hours import Hours
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc._reconnection import ReconnectingClient
+from quorate.core.thread_count import initialize_thread_count
 from quorate.engines.grpc.broadcast import PartialRequest
 from quorate.engines.grpc.client_runtime import ClientRuntime, _wrap_exception, run_request
 from quorate.engines.grpc.client_storage import ClientStore
@@ -58,6 +57,7 @@ from quorate.engines.grpc.protocol import (
     format_rules,
     make_hello,
 )
+from quorate.engines.grpc.reconnection import ReconnectingClient
 from quorate.network.background import start_task
 from quorate.network.channels import _choose_window, channel_options, open_channel
 from quorate.network.frames import MalformedMessage, MessageHeader, frame

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from torch import Tensor
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.trees import Tree
 from quorate.engines.grpc.client_storage import ClientStore
 from quorate.engines.grpc.data_comparison import Compare

@@ -8,8 +8,8 @@ from typing import Any
 
 import grpc
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.release_rules import ReleaseRules
 from quorate.network.channels import is_task_cancelled
 from quorate.network.frames import MalformedMessage, MessageHeader, unframe
 from quorate.network.identity.credentials import ClientIdentity

@@ -17,7 +17,7 @@ import grpc
 from pydantic import Field, TypeAdapter, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.engines.grpc._training_status import TrainingStatus
+from quorate.engines.grpc.training_status import TrainingStatus
 from quorate.network.channels import is_certificate_mismatch, open_channel
 from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 from quorate.network.secure_server import listening_async

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError
 from quorate.core.log import Problem
+from quorate.core.release_rules import ReleaseRules
 from quorate.engines.grpc.admission import columns_problem
 from quorate.engines.grpc.connection import OtherRules, read_message
 from quorate.engines.grpc.protocol import COMPARES, Compared, DataDescription, Hello, Refusal, RunRules, Welcome

@@ -12,8 +12,8 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RunError
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.version import VERSION
 from quorate.network.frames import (
     MAX_CHUNK,

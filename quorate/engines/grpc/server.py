@@ -19,12 +19,12 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from quorate.core._thread_count import initialize_thread_count
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.errors import Stopped as Stopped
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
+from quorate.core.thread_count import initialize_thread_count
 from quorate.core.trees import Tree
 from quorate.engines import Recorder, make_stop_error
 from quorate.engines.grpc.broadcast import Broadcast

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.log import Problem
 from quorate.core.messages import Message
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.broadcast import Broadcast
 from quorate.engines.grpc.control_plane import ClientStatus

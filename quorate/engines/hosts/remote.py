@@ -45,7 +45,7 @@ from typing import Any
 from quorate.core.version import VERSION
 from quorate.engines.hosts.kept_run import KeptRun
 from quorate.engines.hosts.relay import Relay
-from quorate.engines.processes.interfaces import interface_address
+from quorate.engines.interfaces import interface_address
 
 _TIMEOUT = 2.5  # seconds to connect to another machine; Linux repeats the first packet after one
 _GRACE = 600.0  # seconds after which a stopped run is killed; it has a shorter limit of its own

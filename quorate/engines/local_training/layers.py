@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import has_call_hooks
 from quorate.core.layout import Layout
+from quorate.core.torch_internals import has_call_hooks
 from quorate.training.gradient import Objective
 
 ELEMENTWISE = (nn.ReLU, nn.Tanh, nn.Sigmoid, nn.GELU, nn.SiLU, nn.ELU, nn.LeakyReLU, nn.Softplus)

@@ -11,7 +11,7 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from quorate.core._torch_internals import get_onednn_linear
+from quorate.core.torch_internals import get_onednn_linear
 
 _LARGE = 1 << 20  # multiplications from which on oneDNN pays; its calls have a larger overhead
 _ROWS = 16  # rows below which BLAS, which adds in place, is faster

@@ -25,8 +25,8 @@ from quorate.engines.local_training.one_by_one import OneByOne
 from quorate.engines.local_training.steps import UpdateRule, group_key, why_not_plain
 from quorate.federated.lazy_updates import LazyUpdate, materialize_tensor
 from quorate.federated.local import LocalWork, Trained, find_gpu
-from quorate.training._trial_pass import Rollback
 from quorate.training.gradient import Gradient
+from quorate.training.trial_pass import Rollback
 
 if TYPE_CHECKING:
     from quorate.engines.local_training.process_pool import ProcessPool

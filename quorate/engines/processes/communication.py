@@ -30,8 +30,6 @@ from quorate.core.messages import Message, Ragged, as_ragged, size_in_bytes, val
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.engines import PeerError, make_stop_error
 from quorate.engines.processes import one_machine
-from quorate.engines.processes._small_gather import SmallGather, is_small, list_rounds
-from quorate.engines.processes._two_hops import TwoHops
 from quorate.engines.processes.coroutines import OrderedCompletion, Work, completed_work
 from quorate.engines.processes.gpus import GpuCollective, to_cpu, to_expected_devices, to_meta
 from quorate.engines.processes.packing import (
@@ -46,7 +44,9 @@ from quorate.engines.processes.packing import (
 )
 from quorate.engines.processes.point_to_point import GATHER_TAG, GROUP_TAG, PeerConnections
 from quorate.engines.processes.shared_memory import SUMMED
+from quorate.engines.processes.small_gather import SmallGather, is_small, list_rounds
 from quorate.engines.processes.standstill import StandstillCheck, WaitingWorker, describe_send
+from quorate.engines.processes.two_hops import TwoHops
 from quorate.engines.processes.unawaited_sends import UnawaitedSends
 from quorate.engines.trace import Trace
 
@@ -486,7 +486,7 @@ class Communication:
         )
 
     def _open_hops(self, ranks: Sequence[int] | None = None) -> Callable[..., Work[list[Message]]]:
-        """Begin to connect for `quorate.exchange.collectives._two_hops`, and return the `StartHops` of some ranks."""
+        """Begin to connect for the collective of two hops, and return the `StartHops` of some ranks."""
         if self._hops is None:
             self._hops = self._worker._connect_hops(tuple(self._members), self.rank)
         hops = self._hops

@@ -24,10 +24,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
-from quorate.core._torch_internals import abort_process_groups
 from quorate.core.devices import count_gpus
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
+from quorate.core.torch_internals import abort_process_groups
 from quorate.core.torchrun import find_local_rank
 from quorate.engines.processes import one_machine
 

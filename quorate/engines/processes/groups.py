@@ -19,13 +19,13 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
-from quorate.core._torch_internals import set_backend_timeout
 from quorate.core.group_node import GroupNode, format_ranks
 from quorate.core.node import Departed
-from quorate.engines.processes._store_polling import pause_after_read
+from quorate.core.torch_internals import set_backend_timeout
 from quorate.engines.processes.communication import Communication, Worker
 from quorate.engines.processes.detours import wrap_store_for_relays
 from quorate.engines.processes.gpus import _turn_off_watchdog
+from quorate.engines.processes.store_polling import pause_after_read
 
 _POLL = 0.02  # seconds between two reads of the store
 _CONNECT_TIMEOUT = datetime.timedelta(seconds=20)  # in which the members connect once all have called `among`

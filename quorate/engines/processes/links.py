@@ -23,7 +23,7 @@ from ipaddress import ip_address
 
 from torch.distributed.distributed_c10d import Store
 
-from quorate.engines.processes.interfaces import interface_address
+from quorate.engines.interfaces import interface_address
 
 _CONNECT_TIMEOUT = 2.0  # seconds; Linux repeats the first packet after one
 _BUSY_CONNECT_TIMEOUT = 5.0  # seconds, while training may use a link to capacity; Linux repeats it after one and three

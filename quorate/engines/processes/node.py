@@ -23,25 +23,25 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
-from quorate.core._torch_internals import get_default_store
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import members, tag_offset
 from quorate.core.node import Departed, Node
+from quorate.core.torch_internals import get_default_store
 from quorate.core.trees import Tree, map_tree
 from quorate.engines import NullRecorder, PeerError, Recorder, describe_wait, make_stop_error
-from quorate.engines.processes._gloo_interface import choose_interface_beside_nccl
-from quorate.engines.processes._gpu_setup import has_cpu_backend
-from quorate.engines.processes._peer_queues import PeerQueues
-from quorate.engines.processes._socket_mesh import SocketMesh
-from quorate.engines.processes._store_polling import StoreGather
-from quorate.engines.processes._two_hops import TwoHops
 from quorate.engines.processes.communication import Communication
 from quorate.engines.processes.coroutines import Work, drive
+from quorate.engines.processes.gloo_interface import choose_interface_beside_nccl
+from quorate.engines.processes.gpu_setup import has_cpu_backend
 from quorate.engines.processes.groups import GroupBackends, ProcessGroupNode
 from quorate.engines.processes.heartbeats import HeartbeatMonitor
 from quorate.engines.processes.interruptible_wait import end_idle_threads
+from quorate.engines.processes.peer_queues import PeerQueues
 from quorate.engines.processes.point_to_point import PeerConnections
 from quorate.engines.processes.real_rank import RealRank
+from quorate.engines.processes.socket_mesh import SocketMesh
+from quorate.engines.processes.store_polling import StoreGather
+from quorate.engines.processes.two_hops import TwoHops
 from quorate.engines.trace import Trace
 
 T = TypeVar("T")

@@ -19,9 +19,9 @@ from typing import Any
 
 from torch.distributed.distributed_c10d import Store
 
-from quorate.engines.processes._store_polling import gather_texts
 from quorate.engines.processes.memory_files import create_file
 from quorate.engines.processes.shared_memory import SharedMemory
+from quorate.engines.processes.store_polling import gather_texts
 
 VARIABLE = "QUORATE_SHARED_MEMORY"
 """The environment variable that, if set to 0, makes processes on one machine use the network instead of shared

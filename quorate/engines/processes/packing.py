@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from quorate.core._torch_internals import get_source_rank
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import RAGGED_BYTES, Message, Ragged, describe_message, size_in_bytes
+from quorate.core.torch_internals import get_source_rank
 from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.interruptible_wait import SENT_AT_ONCE, wait
 from quorate.engines.processes.unawaited_sends import Sending, UnawaitedSends

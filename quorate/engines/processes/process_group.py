@@ -21,11 +21,10 @@ from quorate.core.errors import RunError
 from quorate.core.torchrun import VARIABLES, under_torchrun
 from quorate.engines.hosts.relay import VARIABLE
 from quorate.engines.processes import one_machine
-from quorate.engines.processes._gloo_interface import find_interface
-from quorate.engines.processes._gpu_setup import require_separate_gpus
-from quorate.engines.processes._script_node import ScriptNode
 from quorate.engines.processes.connection_test import require_connections
 from quorate.engines.processes.detours import wrap_store_for_relays
+from quorate.engines.processes.gloo_interface import find_interface
+from quorate.engines.processes.gpu_setup import require_separate_gpus
 from quorate.engines.processes.gpus import (
     BACKENDS,
     _turn_off_watchdog,
@@ -36,6 +35,7 @@ from quorate.engines.processes.gpus import (
 )
 from quorate.engines.processes.interruption import interruptible
 from quorate.engines.processes.node import ProcessNode
+from quorate.engines.processes.script_node import ScriptNode
 
 _POLL = 0.02  # seconds between two reads of the store
 _hosted: dict[int, Store] = {}

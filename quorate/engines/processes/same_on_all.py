@@ -13,9 +13,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
-from quorate.engines.processes._gpu_setup import has_cpu_backend
-from quorate.engines.processes._small_gather import SmallGather, is_small
+from quorate.engines.processes.gpu_setup import has_cpu_backend
 from quorate.engines.processes.node import ProcessNode
+from quorate.engines.processes.small_gather import SmallGather, is_small
 
 
 def require_same_model(model: nn.Module, node: ProcessNode | None = None) -> None:

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from quorate.core._torch_internals import count_writes, get_view_base
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.node import GatheredMessages
+from quorate.core.torch_internals import count_writes, get_view_base
 from quorate.core.trees import map_tree
 from quorate.engines.simulator.event_loop import Future
 

@@ -15,7 +15,7 @@ from quorate.core.errors import RunError
 from quorate.core.group_node import format_ranks
 from quorate.core.prng import Rand
 from quorate.engines import NullRecorder, Recorder
-from quorate.engines._aliasing_switch import always_checks_aliasing
+from quorate.engines.aliasing_switch import always_checks_aliasing
 from quorate.engines.fault_schedule import Absence, FaultSchedule
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.simulator.collectives import CollectiveScheduler
@@ -79,7 +79,7 @@ class Simulator:
             checker = AliasingChecker()
             batching.owners = None  # the checker would take an update in place for the program's write
         elif _isolates:
-            from quorate.engines.simulator._isolation import Isolation
+            from quorate.engines.simulator.isolation import Isolation
 
             checker = Isolation()
         self.size = size

@@ -15,8 +15,8 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._distances import geometry
-from quorate.exchange.aggregators._order_statistics import average, combine_order_statistics
+from quorate.exchange.aggregators.common.distances import geometry
+from quorate.exchange.aggregators.common.order_statistics import average, combine_order_statistics
 from quorate.exchange.aggregators.krum import rank_by_score
 
 

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._cache_blocks import one_thread
-from quorate.exchange.aggregators._distances import geometry, weighted_sum
+from quorate.exchange.aggregators.common.cache_blocks import one_thread
+from quorate.exchange.aggregators.common.distances import geometry, weighted_sum
 
 
 @needs(Visibility.INDIVIDUAL)

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import given, needs, withstands
-from quorate.exchange.aggregators._cache_blocks import BLOCK, compute_dtype, in_blocks, norm
-from quorate.exchange.aggregators._finite_rows import check, screen_updates
+from quorate.exchange.aggregators.common.cache_blocks import BLOCK, compute_dtype, in_blocks, norm
+from quorate.exchange.aggregators.common.finite_rows import check, screen_updates
 from quorate.exchange.aggregators.median import median
 
 

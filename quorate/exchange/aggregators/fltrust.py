@@ -15,9 +15,9 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Visibility
 from quorate.core.registry import ADDED
 from quorate.exchange.aggregators import needs, trusts, withstands
-from quorate.exchange.aggregators._cache_blocks import norms
-from quorate.exchange.aggregators._distances import weighted_sum
-from quorate.exchange.aggregators._finite_rows import check, screen_updates
+from quorate.exchange.aggregators.common.cache_blocks import norms
+from quorate.exchange.aggregators.common.distances import weighted_sum
+from quorate.exchange.aggregators.common.finite_rows import check, screen_updates
 
 
 @needs(Visibility.INDIVIDUAL)

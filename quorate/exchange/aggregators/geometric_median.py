@@ -25,8 +25,8 @@ from quorate.core.errors import QuorateWarning
 from quorate.core.messages import Visibility
 from quorate.core.registry import ADDED
 from quorate.exchange.aggregators import given, needs, withstands
-from quorate.exchange.aggregators._cache_blocks import one_thread
-from quorate.exchange.aggregators._distances import NEAR, Geometry, geometry, recenter_geometry, weighted_sum
+from quorate.exchange.aggregators.common.cache_blocks import one_thread
+from quorate.exchange.aggregators.common.distances import NEAR, Geometry, geometry, recenter_geometry, weighted_sum
 
 TOLERANCE = 1e-12
 """The relative difference of the sum of distances from the minimum at which the iteration stops."""

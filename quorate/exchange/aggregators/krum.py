@@ -13,7 +13,7 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._distances import geometry
+from quorate.exchange.aggregators.common.distances import geometry
 
 
 @needs(Visibility.INDIVIDUAL)

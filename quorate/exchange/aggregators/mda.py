@@ -19,7 +19,7 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._distances import geometry, mean_of_selected
+from quorate.exchange.aggregators.common.distances import geometry, mean_of_selected
 
 MOST = 5000
 """The largest number of sets of equal diameter that are compared."""

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._finite_rows import check, screen_updates
-from quorate.exchange.aggregators._order_statistics import mean_of_middle
+from quorate.exchange.aggregators.common.finite_rows import check, screen_updates
+from quorate.exchange.aggregators.common.order_statistics import mean_of_middle
 
 
 @needs(Visibility.INDIVIDUAL)

@@ -16,9 +16,9 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, trusts, withstands
-from quorate.exchange.aggregators._cache_blocks import BLOCK, compute_dtype, in_blocks, norm
-from quorate.exchange.aggregators._distances import mean_of_selected
-from quorate.exchange.aggregators._finite_rows import check, finite_rows, without_missing
+from quorate.exchange.aggregators.common.cache_blocks import BLOCK, compute_dtype, in_blocks, norm
+from quorate.exchange.aggregators.common.distances import mean_of_selected
+from quorate.exchange.aggregators.common.finite_rows import check, finite_rows, without_missing
 
 
 @needs(Visibility.INDIVIDUAL)

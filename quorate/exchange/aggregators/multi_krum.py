@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._distances import geometry, mean_of_selected
+from quorate.exchange.aggregators.common.distances import geometry, mean_of_selected
 from quorate.exchange.aggregators.krum import neighbor_count, rank_by_score
 
 

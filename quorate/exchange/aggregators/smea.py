@@ -20,8 +20,8 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.messages import Visibility
 from quorate.exchange.aggregators import needs, withstands
-from quorate.exchange.aggregators._cache_blocks import one_thread
-from quorate.exchange.aggregators._distances import geometry, mean_of_selected
+from quorate.exchange.aggregators.common.cache_blocks import one_thread
+from quorate.exchange.aggregators.common.distances import geometry, mean_of_selected
 
 MOST = 2_000_000
 """The largest number of sets that are compared."""

@@ -137,7 +137,7 @@ class Plain:
 
     def wire(self, before: MessageProperties) -> MessageProperties:
         """Return the properties unchanged, unless a trial shows that messages can't be summed before decoding."""
-        from quorate.exchange.codecs._linearity import is_found_nonlinear
+        from quorate.exchange.codecs.common.linearity import is_found_nonlinear
 
         if before.summable and is_found_nonlinear(self):
             return replace(before, summable=False)

@@ -18,7 +18,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.errors import RecipeError
-from quorate.exchange.codecs._quantizer import Block, Quantizer, largest
+from quorate.exchange.codecs.common.quantizer import Block, Quantizer, largest
 
 _EDGES = {
     2: (0.9816,),

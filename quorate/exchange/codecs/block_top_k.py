@@ -20,7 +20,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Side
-from quorate.exchange.codecs._sparsifier import Sparsifier
+from quorate.exchange.codecs.common.sparsifier import Sparsifier
 from quorate.exchange.encoding import index_coding, top_k
 
 

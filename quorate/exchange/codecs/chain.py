@@ -19,7 +19,7 @@ from quorate.core.messages import Message, MessageProperties, Ragged, require
 from quorate.core.prng import StepContext
 from quorate.core.trees import branch
 from quorate.exchange.codecs import Codec, Side, State
-from quorate.exchange.codecs._sparsifier import Sparsifier
+from quorate.exchange.codecs.common.sparsifier import Sparsifier
 from quorate.exchange.codecs.identity import Identity
 
 

@@ -24,7 +24,7 @@ from quorate.core.node import Node
 from quorate.core.prng import Rand, StepContext
 from quorate.core.trees import leaf
 from quorate.exchange.codecs import CollectiveCodecBase, State
-from quorate.exchange.codecs._sparsifier import count
+from quorate.exchange.codecs.common.sparsifier import count
 from quorate.exchange.collectives import Collective
 
 _CHUNK = 1 << 16  # entries that are hashed at once: they fit into a cache

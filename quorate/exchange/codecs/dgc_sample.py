@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.prng import StepContext
-from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier, count, four_thirds
+from quorate.exchange.codecs.common.sparsifier import Ratio, Sparsifier, count, four_thirds
 from quorate.exchange.encoding import top_k
 
 _JUST_BELOW = 1 - 2**-20  # so that the sample's own entry is among those that exceed the threshold

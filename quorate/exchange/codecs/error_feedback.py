@@ -33,13 +33,13 @@ from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs import Codec, Side, State, describe_codec
-from quorate.exchange.codecs._properties import get_independent_block, keeps_residual
-from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier
 from quorate.exchange.codecs.chain import Chain
+from quorate.exchange.codecs.common.properties import get_independent_block, keeps_residual
+from quorate.exchange.codecs.common.sparsifier import Ratio, Sparsifier
 
 if TYPE_CHECKING:
-    from quorate.exchange.codecs._quantizer import Quantizer
-    from quorate.exchange.encoding._segments import Segments
+    from quorate.exchange.codecs.common.quantizer import Quantizer
+    from quorate.exchange.encoding.segments import Segments
 
 _FIRST_RATIO = 0.25  # of the source's warm-up, which ends at 0.001 after four more such factors
 
@@ -300,7 +300,7 @@ def _contraction_scale(codec: Codec, d: int) -> float:
 
 def find_quantizer(codec: Codec, d: int) -> tuple[Quantizer, float] | None:
     """Return the quantiser that decodes a codec's messages of d entries, and their scale; None if there is none."""
-    from quorate.exchange.codecs._quantizer import Quantizer  # which a run without codecs does not load
+    from quorate.exchange.codecs.common.quantizer import Quantizer  # which a run without codecs does not load
 
     scale = 1.0
     if keeps_residual(codec):

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import torch
 
-from quorate.exchange.codecs._cast import Cast
+from quorate.exchange.codecs.common.cast import Cast
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from quorate.exchange.codecs._quantizer import Block, Quantizer, clamp_steps, decode_minifloats, largest
+from quorate.exchange.codecs.common.quantizer import Block, Quantizer, clamp_steps, decode_minifloats, largest
 
 _LARGEST = 448.0
 _SUBNORMAL = 2.0**-10  # half of the distance between subnormal numbers

@@ -31,7 +31,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
-from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier, count, four_thirds
+from quorate.exchange.codecs.common.sparsifier import Ratio, Sparsifier, count, four_thirds
 from quorate.exchange.encoding import top_k
 
 _LOWER, _HIGHER = 0.5, 1.5

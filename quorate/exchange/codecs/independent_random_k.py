@@ -15,7 +15,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from quorate.core.prng import StepContext
-from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier, count, draw_distinct
+from quorate.exchange.codecs.common.sparsifier import Ratio, Sparsifier, count, draw_distinct
 
 
 @dataclass(frozen=True)

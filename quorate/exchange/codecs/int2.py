@@ -13,7 +13,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
+from quorate.exchange.codecs.common.quantizer import Block, UniformQuantizer, largest
 from quorate.exchange.encoding.kernels import Fused, _FusedChanges
 
 
@@ -49,12 +49,12 @@ class Int2(UniformQuantizer):
 
     def fused_kernels(self) -> Fused:
         """Return the fused GPU kernels."""
-        from quorate.exchange.encoding.kernels._packed import Packed
+        from quorate.exchange.encoding.kernels.packed import Packed
 
         return Packed(bits=2, reach=0.5)
 
     def _load_change_kernels(self) -> _FusedChanges:
-        from quorate.exchange.encoding.kernels._changes import Changes
+        from quorate.exchange.encoding.kernels.changes import Changes
 
         return Changes(self.bits, self.block, reach=0.5)
 

@@ -16,10 +16,10 @@ from torch import Tensor
 
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Side
-from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
-from quorate.exchange.encoding import _cpu_kernels
-from quorate.exchange.encoding._segments import Segments
+from quorate.exchange.codecs.common.quantizer import Block, UniformQuantizer, largest
+from quorate.exchange.encoding import cpu_kernels
 from quorate.exchange.encoding.kernels import Fused, _FusedChanges
+from quorate.exchange.encoding.segments import Segments
 
 
 @dataclass(frozen=True)
@@ -46,12 +46,12 @@ class Int4(UniformQuantizer):
 
     def fused_kernels(self) -> Fused:
         """Return the fused GPU kernels."""
-        from quorate.exchange.encoding.kernels._packed import Packed
+        from quorate.exchange.encoding.kernels.packed import Packed
 
         return Packed(bits=4, reach=1.0)
 
     def _load_change_kernels(self) -> _FusedChanges:
-        from quorate.exchange.encoding.kernels._changes import Changes
+        from quorate.exchange.encoding.kernels.changes import Changes
 
         return Changes(self.bits, self.block)
 
@@ -68,7 +68,7 @@ class Int4(UniformQuantizer):
         segments: Segments = (),
     ) -> tuple[Tensor, Side, bool] | None:
         """Add the update to the residual, quantise, and subtract the result, if a kernel is loaded; see `SumTaker`."""
-        if not _cpu_kernels.usable(residual, update):
+        if not cpu_kernels.usable(residual, update):
             return None
         return self._take_sum_by_kernel(residual, update, require_finite, segments)
 

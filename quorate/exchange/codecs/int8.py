@@ -13,13 +13,13 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from quorate.core._precision import widen_dtype
+from quorate.core.precision import widen_dtype
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Side
-from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest, pieces
-from quorate.exchange.encoding import _cpu_kernels
-from quorate.exchange.encoding._segments import Segments
+from quorate.exchange.codecs.common.quantizer import Block, UniformQuantizer, largest, pieces
+from quorate.exchange.encoding import cpu_kernels
 from quorate.exchange.encoding.kernels import Fused, _FusedChanges
+from quorate.exchange.encoding.segments import Segments
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class Int8(UniformQuantizer):
         return int8
 
     def _load_change_kernels(self) -> _FusedChanges:
-        from quorate.exchange.encoding.kernels._changes import Changes
+        from quorate.exchange.encoding.kernels.changes import Changes
 
         return Changes(self.bits, self.block)
 
@@ -92,7 +92,7 @@ class Int8(UniformQuantizer):
         """
         if self.stochastic or residual.dtype != widen_dtype(residual.dtype):
             return None
-        if _cpu_kernels.usable(residual, update):
+        if cpu_kernels.usable(residual, update):
             return self._take_sum_by_kernel(residual, update, require_finite, segments)
         head, steps = self.emits(residual)
         spare = residual.new_empty(self._longest_chunk(residual))

@@ -13,7 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from quorate.exchange.codecs._quantizer import Block, Quantizer, anatomy, decode_minifloats, largest
+from quorate.exchange.codecs.common.quantizer import Block, Quantizer, anatomy, decode_minifloats, largest
 
 _CODES = 127
 _BIAS = 127

@@ -15,7 +15,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.errors import RecipeError
-from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
+from quorate.exchange.codecs.common.quantizer import Block, UniformQuantizer, largest
 
 
 @dataclass(frozen=True)

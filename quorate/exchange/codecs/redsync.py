@@ -14,7 +14,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.prng import StepContext
-from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier, count
+from quorate.exchange.codecs.common.sparsifier import Ratio, Sparsifier, count
 from quorate.exchange.encoding import top_k
 
 

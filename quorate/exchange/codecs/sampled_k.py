@@ -21,9 +21,9 @@ from torch import Tensor
 
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Side
-from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier, count, four_thirds
-from quorate.exchange.encoding import _cpu_kernels, top_k
-from quorate.exchange.encoding._segments import Segments, read_blocks
+from quorate.exchange.codecs.common.sparsifier import Ratio, Sparsifier, count, four_thirds
+from quorate.exchange.encoding import cpu_kernels, top_k
+from quorate.exchange.encoding.segments import Segments, read_blocks
 
 _AIM = 1.15  # of k: a sample of 65,536 errs by 12 %, and only too few entries lose energy
 _FEWEST = 0.97  # of k: one in 12 samples gives fewer entries
@@ -91,9 +91,9 @@ class SampledK(Sparsifier):
         self, residual: Tensor, update: Tensor, segments: Segments, threshold: float
     ) -> top_k.Chosen:
         """Compute `top_k.move_and_find_above`, by a compiled kernel if that is loaded."""
-        if _cpu_kernels.usable(residual, update):
+        if cpu_kernels.usable(residual, update):
             room = 4 * self.at_most(len(residual))
-            indices = _cpu_kernels.move_and_find_above(residual, update, segments, threshold, room)
+            indices = cpu_kernels.move_and_find_above(residual, update, segments, threshold, room)
             if indices is not None:
                 return top_k.Chosen(indices, top_k.entries(residual, indices).abs_())
         return top_k.move_and_find_above(residual, update, threshold)  # after the kernel, the update is zero

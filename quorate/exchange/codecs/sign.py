@@ -13,7 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from quorate.exchange.codecs._quantizer import SignQuantizer, anatomy, sign_bits
+from quorate.exchange.codecs.common.quantizer import SignQuantizer, anatomy, sign_bits
 
 
 @dataclass(frozen=True)

@@ -24,15 +24,15 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.core._precision import widen
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Message, MessageProperties, describe_message, require
+from quorate.core.precision import widen
 from quorate.core.prng import StepContext
-from quorate.exchange._value_checks import checks_values
 from quorate.exchange.codecs import Plain, Side, State
-from quorate.exchange.codecs._quantizer import anatomy
+from quorate.exchange.codecs.common.quantizer import anatomy
 from quorate.exchange.encoding import bit_packing
 from quorate.exchange.encoding.kernels import _FusedChanges
+from quorate.exchange.value_checks import checks_values
 
 _GROUP, _BITS = 3, 3  # the entries of a group, and the bits of its code
 _GROUPS = 128  # in a block
@@ -52,7 +52,7 @@ class SparseSign(Plain):
         return _GROUP * _GROUPS
 
     def _load_change_kernels(self) -> _FusedChanges:
-        from quorate.exchange.encoding.kernels._changes import Changes
+        from quorate.exchange.encoding.kernels.changes import Changes
 
         return Changes(_BITS, self._independent_block)
 

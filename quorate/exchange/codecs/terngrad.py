@@ -14,7 +14,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
+from quorate.exchange.codecs.common.quantizer import Block, UniformQuantizer, largest
 
 
 @dataclass(frozen=True)

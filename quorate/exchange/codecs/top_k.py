@@ -12,7 +12,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from quorate.core.prng import StepContext
-from quorate.exchange.codecs._sparsifier import Ratio, Sparsifier, count
+from quorate.exchange.codecs.common.sparsifier import Ratio, Sparsifier, count
 from quorate.exchange.encoding import top_k
 
 

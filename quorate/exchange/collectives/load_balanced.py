@@ -21,8 +21,8 @@ from quorate.core.group_node import GroupNode, format_ranks
 from quorate.core.messages import size_in_bytes
 from quorate.core.node import Node
 from quorate.core.registry import ADDED
-from quorate.exchange.collectives import _streamed
-from quorate.exchange.collectives._link_shares import describe_links, plan, plan_shares
+from quorate.exchange.collectives.common import streamed
+from quorate.exchange.collectives.common.link_shares import describe_links, plan, plan_shares
 from quorate.exchange.collectives.ring import cost as cost  # on equal links
 from quorate.exchange.collectives.ring import ring
 
@@ -54,7 +54,7 @@ def load_balanced(
     if node.size == 1:
         return ring(node, tensor, scale)
     if links == "measured":
-        from quorate.exchange.collectives._measured_links import sum_by_measured_links
+        from quorate.exchange.collectives.common.measured_links import sum_by_measured_links
 
         return sum_by_measured_links(node, tensor, scale, ranks, _find_closed(closed, ranks), senders, on_links)
     if closed or senders:
@@ -66,7 +66,7 @@ def load_balanced(
         shares, pieces = None, 1
     if shares is None:
         return ring(node, tensor, scale)
-    return _streamed.load_balanced(node, tensor, scale, shares=shares, pieces=pieces, senders=senders)
+    return streamed.load_balanced(node, tensor, scale, shares=shares, pieces=pieces, senders=senders)
 
 
 load_balanced.given = frozenset({"cluster", "senders", "on_links"})  # type: ignore[attr-defined]  # not set by recipes

@@ -12,8 +12,8 @@ from functools import partial
 from torch import Tensor
 
 from quorate.exchange.aggregators import withstands
-from quorate.exchange.aggregators._cache_blocks import norms
-from quorate.exchange.aggregators._finite_rows import check_f, check_updates, screen_updates
+from quorate.exchange.aggregators.common.cache_blocks import norms
+from quorate.exchange.aggregators.common.finite_rows import check_f, check_updates, screen_updates
 from quorate.exchange.pre_aggregators.norm_clipping import clip_rows
 
 

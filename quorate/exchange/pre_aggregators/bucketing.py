@@ -15,9 +15,9 @@ from torch import Tensor
 
 from quorate.core.prng import Rand
 from quorate.exchange.aggregators import given
-from quorate.exchange.aggregators._cache_blocks import compute_dtype, in_blocks
-from quorate.exchange.aggregators._finite_rows import check_updates
-from quorate.exchange.aggregators._order_statistics import average
+from quorate.exchange.aggregators.common.cache_blocks import compute_dtype, in_blocks
+from quorate.exchange.aggregators.common.finite_rows import check_updates
+from quorate.exchange.aggregators.common.order_statistics import average
 from quorate.exchange.pre_aggregators import changes_rows
 
 

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from quorate.exchange.aggregators import withstands
-from quorate.exchange.aggregators._cache_blocks import compute_dtype, in_blocks, one_thread_each
-from quorate.exchange.aggregators._distances import LENGTH, geometry
+from quorate.exchange.aggregators.common.cache_blocks import compute_dtype, in_blocks, one_thread_each
+from quorate.exchange.aggregators.common.distances import LENGTH, geometry
 
 
 @withstands(lambda n: (n - 1) // 2)

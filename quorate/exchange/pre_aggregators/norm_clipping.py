@@ -15,7 +15,7 @@ from math import inf
 import torch
 from torch import Tensor
 
-from quorate.exchange.aggregators._cache_blocks import (
+from quorate.exchange.aggregators.common.cache_blocks import (
     SMALL,
     compute_dtype,
     in_blocks,
@@ -23,7 +23,7 @@ from quorate.exchange.aggregators._cache_blocks import (
     one_thread_each,
     scale_into,
 )
-from quorate.exchange.aggregators._finite_rows import check_updates
+from quorate.exchange.aggregators.common.finite_rows import check_updates
 
 
 def norm_clipping(updates: Tensor, *, radius: float) -> Tensor:

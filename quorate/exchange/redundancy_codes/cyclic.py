@@ -7,7 +7,7 @@ divides n, the combinations are means of groups, and `repetition` does the same 
 
 Source: Chen, Wang, Charles and Papailiopoulos, "DRACO: Byzantine-resilient distributed training via redundant
 gradients", ICML 2018, section 4. Differences: batches are spread over the circle and W can be real, see
-`_roots_of_unity`; errors are located otherwise, see `_error_locator`.
+`common.roots_of_unity`; errors are located otherwise, see `common.error_locator`.
 
 In floating point an error is located only if it shows in the parity checks. If s is large, s colluders that are
 neighbours on the circle and know each other's results can hide small errors. Workers of neighbouring ranks are far
@@ -27,7 +27,8 @@ from torch import Tensor
 
 from quorate.core.errors import RunError
 from quorate.core.messages import require
-from quorate.exchange.redundancy_codes import Decoded, _error_locator, _roots_of_unity, _row_sums
+from quorate.exchange.redundancy_codes import Decoded
+from quorate.exchange.redundancy_codes.common import error_locator, roots_of_unity, row_sums
 
 
 @dataclass(frozen=True)
@@ -60,16 +61,14 @@ class Cyclic:
         """
         self._validate_and_is_real(n)
         node = _circle_position(n, rank)
-        return tuple(batch for batch, held_by in enumerate(_roots_of_unity.holders(n, self.s)) if node in held_by)
+        return tuple(batch for batch, held_by in enumerate(roots_of_unity.holders(n, self.s)) if node in held_by)
 
     def encode(self, gradients: Sequence[Tensor], n: int, rank: int) -> Tensor:
         """Return the combination of the batches' gradients (d,): (d,), or (2d,) if W is complex; see `transport`."""
         real, like = self._validate_and_is_real(n), gradients[0]
-        weights = _roots_of_unity.weights(n, self.s, real)[_circle_position(n, rank), list(self.batches(n, rank))]
+        weights = roots_of_unity.weights(n, self.s, real)[_circle_position(n, rank), list(self.batches(n, rank))]
         dtype = self._dtype if real else self._dtype.to_complex()
-        result = _row_sums.weighted_sum_into(
-            gradients, weights, torch.empty(len(like), dtype=dtype, device=like.device)
-        )
+        result = row_sums.weighted_sum_into(gradients, weights, torch.empty(len(like), dtype=dtype, device=like.device))
         return result if real else torch.view_as_real(result).view(-1)
 
     def decode(self, results: Sequence[Tensor | None], like: Tensor) -> Decoded:
@@ -90,17 +89,17 @@ class Cyclic:
                 rows[_circle_position(n, rank)] = (
                     result if real else torch.view_as_complex(result.contiguous().view(-1, 2))
                 )
-        located = _error_locator.locate_errors(rows, n, self.s, real, self._rounding)
+        located = error_locator.locate_errors(rows, n, self.s, real, self._rounding)
         if located is None:
             raise RunError(
                 f"more than s = {self.s} of {n} results are wrong or missing",
                 f"s = {self.s + 1}; if no worker is Byzantine, the machines' rounding differs: set `tolerance`",
             )
         kept, faulty = located
-        weights = _roots_of_unity.combination(
-            _roots_of_unity.basis(n, self.s, real), kept, torch.full((n,), 1 / n, dtype=torch.float64, device="cpu")
+        weights = roots_of_unity.combination(
+            roots_of_unity.basis(n, self.s, real), kept, torch.full((n,), 1 / n, dtype=torch.float64, device="cpu")
         )
-        mean = _row_sums.weighted_sum_into([rows[node] for node in kept], weights, torch.empty_like(like))
+        mean = row_sums.weighted_sum_into([rows[node] for node in kept], weights, torch.empty_like(like))
         return Decoded(mean, tuple(rank for rank in range(n) if _circle_position(n, rank) in malformed | faulty))
 
     @property

@@ -26,7 +26,7 @@ from quorate.core.messages import require
 from quorate.exchange import replica_votes
 from quorate.exchange.aggregators import Aggregator, max_byzantine, runtime_arguments
 from quorate.exchange.redundancy_codes import Decoded
-from quorate.exchange.redundancy_codes._row_sums import sum_in_order
+from quorate.exchange.redundancy_codes.common.row_sums import sum_in_order
 
 
 @dataclass(frozen=True)

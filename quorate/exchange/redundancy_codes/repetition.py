@@ -26,7 +26,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.exchange import replica_votes
 from quorate.exchange.redundancy_codes import Decoded
-from quorate.exchange.redundancy_codes._row_sums import sum_in_order
+from quorate.exchange.redundancy_codes.common.row_sums import sum_in_order
 
 
 @dataclass(frozen=True)

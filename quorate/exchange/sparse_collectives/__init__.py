@@ -26,9 +26,9 @@ from quorate.core.node import Node, once_in_simulation
 from quorate.core.prng import StepContext
 from quorate.exchange import collectives
 from quorate.exchange.codecs import Codec
-from quorate.exchange.codecs._properties import keeps_residual
-from quorate.exchange.codecs._sparsifier import Sparsifier, count
 from quorate.exchange.codecs.chain import Chain
+from quorate.exchange.codecs.common.properties import keeps_residual
+from quorate.exchange.codecs.common.sparsifier import Sparsifier, count
 from quorate.exchange.codecs.error_feedback import (
     entries,
     find_quantizer,

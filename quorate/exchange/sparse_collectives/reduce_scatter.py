@@ -16,7 +16,7 @@ import torch
 from quorate.core.messages import Message
 from quorate.core.node import Node
 from quorate.exchange.codecs.error_feedback import find_quantizer
-from quorate.exchange.collectives._two_hops import run_hops
+from quorate.exchange.collectives.common.two_hops import run_hops
 from quorate.exchange.encoding import bit_packing
 from quorate.exchange.sparse_collectives import (
     Entries,

@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.trees import Tree
 from quorate.federated.algorithms import Outcome, Work
-from quorate.federated.algorithms._personal_layers import PersonalLayers, gather_slices
+from quorate.federated.algorithms.common.personal_layers import PersonalLayers, gather_slices
 from quorate.federated.local import Local
 
 

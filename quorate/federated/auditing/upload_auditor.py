@@ -26,7 +26,7 @@ from quorate.federated.openings import digest_request, get_simulated_key, is_sig
 from quorate.federated.protected_updates import NAME, TERMS, UNIT, WEIGHT, ProtectedUpdates
 from quorate.privacy.fixed_point import MultiplePrecision
 from quorate.privacy.secure_aggregation import Participant, Refused, Words
-from quorate.privacy.secure_aggregation._openings import repeat_participant
+from quorate.privacy.secure_aggregation.common.openings import repeat_participant
 
 _EXACT = ("samples", "steps", WEIGHT)  # numbers of a reply that no rounding changes
 _OF_MACHINE = (OSError, MemoryError, torch.OutOfMemoryError)  # causes of errors that say nothing about a client

@@ -19,7 +19,7 @@ from quorate.federated import Reply, Request, Server
 from quorate.federated.openings import digest_request, is_signed_upload
 from quorate.federated.protected_updates import ATTEMPT
 from quorate.privacy.secure_aggregation import Phase, Replies
-from quorate.privacy.secure_aggregation._openings import record_phase
+from quorate.privacy.secure_aggregation.common.openings import record_phase
 
 FORGED = "audited, its auditor does not confirm the upload"
 """The rejection reason for a forged upload; the server learns nothing more about the forgery."""

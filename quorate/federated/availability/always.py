@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from quorate.core.prng import Rand
-from quorate.federated.availability._spans import Spans
+from quorate.federated.availability.common.spans import Spans
 
 _EVER = Spans([(-inf, inf)])
 

@@ -11,7 +11,7 @@ from random import Random
 from quorate.core.cluster import Seconds
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
-from quorate.federated.availability._spans import Spans
+from quorate.federated.availability.common.spans import Spans
 
 
 def day_and_night(

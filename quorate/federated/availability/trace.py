@@ -14,7 +14,7 @@ from pathlib import Path
 from quorate.core.cluster import Seconds
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
-from quorate.federated.availability._spans import Spans
+from quorate.federated.availability.common.spans import Spans
 from quorate.tasks.readers.lines import excerpt, read_lines
 from quorate.tasks.readers.tables import plain_number, read_table
 

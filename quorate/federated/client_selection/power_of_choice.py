@@ -13,7 +13,7 @@ from math import inf
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.federated.client_selection import ClientStatistics
-from quorate.federated.client_selection._draw import draw, estimate_sample_counts
+from quorate.federated.client_selection.common.draw import draw, estimate_sample_counts
 
 
 def power_of_choice(

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from quorate.core.prng import Rand
 from quorate.federated.client_selection import ClientStatistics
-from quorate.federated.client_selection._draw import draw, estimate_sample_counts
+from quorate.federated.client_selection.common.draw import draw, estimate_sample_counts
 
 
 def weighted(candidates: Sequence[int], count: int, rand: Rand, known: ClientStatistics) -> list[int]:

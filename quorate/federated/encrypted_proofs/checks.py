@@ -7,7 +7,7 @@ from quorate.core.registry import component_name
 from quorate.core.settings import PrivacySettings
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.federated.algorithms._properties import guarantees
+from quorate.federated.algorithms.common.properties import guarantees
 from quorate.federated.private_updates import find_privacy
 from quorate.federated.round_settings import RoundSettings
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs

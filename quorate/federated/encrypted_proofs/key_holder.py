@@ -22,7 +22,7 @@ from quorate.federated.encrypted_proofs.receipts import Receipt, compute_digest,
 from quorate.privacy.encrypted_proofs import key_holder as cryptography
 from quorate.privacy.encrypted_proofs.ckks import PUBLIC_KEYS
 from quorate.privacy.secure_aggregation import Participant, Refused
-from quorate.privacy.secure_aggregation._members import require_member
+from quorate.privacy.secure_aggregation.common.members import require_member
 
 KEYS = "keys"
 """The name of the public keys in messages; they are followed by the holder's identity and signature."""

@@ -36,7 +36,7 @@ from quorate.privacy.secure_aggregation import (
     Upload,
     Words,
 )
-from quorate.statistics._base import Wrapper
+from quorate.statistics.base import Wrapper
 
 T = TypeVar("T")
 _NEXT_ROUND = "study round"  # the name of the server's note

@@ -7,7 +7,7 @@ from typing import Any
 
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
-from quorate.federated._fixed_model import build_fixed_statistics, find_scored_split
+from quorate.federated.fixed_model import build_fixed_statistics, find_scored_split
 from quorate.federated.statistics.records import find_schema
 from quorate.statistics import Statistic
 from quorate.tasks.records import Schema
@@ -49,10 +49,10 @@ def _build_screened_statistics(
     schema: Schema, study: StudySettings, program: Mapping[str, Any], size: int
 ) -> list[Statistic]:
     """Return the statistics of a regression, of the cohort's description, and of their screening."""
-    from quorate.statistics import _details, cohort
-    from quorate.statistics._disclosure.screening.plan_tests import build_scope
-    from quorate.statistics._disclosure.screening.scope import Scope
-    from quorate.statistics._disclosure.screening.screened import add_screening
+    from quorate.statistics import cohort, details
+    from quorate.statistics.disclosure.screening.plan_tests import build_scope
+    from quorate.statistics.disclosure.screening.scope import Scope
+    from quorate.statistics.disclosure.screening.screened import add_screening
     from quorate.statistics.regression.plan import plan_regression
 
     of_cohort = [] if study.describe is False else cohort.build_statistics(schema, study, size)
@@ -60,7 +60,7 @@ def _build_screened_statistics(
         return add_screening(Scope(schema, size), [], of_cohort)
     plan = plan_regression(schema, program, study, size)
     scope = build_scope(plan.design, plan.models, bool(study.describe_by))
-    of_model, of_curves, unscreened = _details.build_statistics(plan.design, study, size)
+    of_model, of_curves, unscreened = details.build_statistics(plan.design, study, size)
     return add_screening(scope, [*plan.build_statistics(), *of_model], [*of_cohort, *of_curves]) + unscreened
 
 

@@ -105,7 +105,7 @@ class Sums:
         has_noise = settings.noise_multiplier > 0 or settings.example_noise_multiplier > 0
         if privacy.protocol is None:
             return Sums(size, has_noise=has_noise)
-        from quorate.privacy.secure_aggregation._complete_sums import CompleteSums  # needs `cryptography`
+        from quorate.privacy.secure_aggregation.common.complete_sums import CompleteSums  # needs `cryptography`
 
         return Sums(size, CompleteSums(), settings.min_clients, has_noise)
 

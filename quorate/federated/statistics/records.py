@@ -14,7 +14,7 @@ from torch.nn import functional
 from quorate.core.errors import RunError
 from quorate.core.normalizer import unwrap_loss
 from quorate.core.prng import Rand
-from quorate.federated._seen_rows import has_seen_test_rows
+from quorate.federated.seen_rows import has_seen_test_rows
 from quorate.statistics import Disclosure, Site
 from quorate.tasks import Data, logits
 from quorate.tasks.records import Floats, Records, Schema, Variable

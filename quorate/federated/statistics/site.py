@@ -14,7 +14,7 @@ from quorate.federated.statistics import MASKS, is_query
 from quorate.federated.statistics.messages import CLEAR, MASKED, MAY_LEAVE, SITES, WITHHELD, Format, Reason, Sums
 from quorate.privacy.secure_aggregation import MEMBERS, Participant
 from quorate.statistics import Arrays, Contribution, Site, Statistic
-from quorate.statistics._disclosure.answers.metric_reports import needs_approval
+from quorate.statistics.disclosure.answers.metric_reports import needs_approval
 
 OnContribution = Callable[[Statistic, Contribution], None]
 """Is called with each answer that a client has computed, before it is encoded."""

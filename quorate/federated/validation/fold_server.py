@@ -15,9 +15,9 @@ import torch
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, branch, leaf
 from quorate.federated import ClientFailure, Reply, Request, Server
-from quorate.federated._scoring import SCORING
 from quorate.federated.folds import Fold
 from quorate.federated.local import FIRST_ROUND
+from quorate.federated.scoring import SCORING
 
 
 @dataclass

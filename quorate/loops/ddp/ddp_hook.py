@@ -20,16 +20,16 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import PrefixStore
 
 from quorate.core import registry
-from quorate.core._torch_internals import get_default_store, get_default_timeout
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
+from quorate.core.torch_internals import get_default_store, get_default_timeout
 from quorate.engines.processes.coroutines import StartedCoroutine, interleave
 from quorate.engines.processes.node import ProcessNode
-from quorate.exchange._named_buckets import bucket_layout, join_state, split_state
 from quorate.exchange.codecs import Codec, CollectiveCodec, State
-from quorate.exchange.codecs._default_feedback import with_error_feedback
+from quorate.exchange.codecs.common.default_feedback import with_error_feedback
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.exchange import Exchange
+from quorate.exchange.named_buckets import bucket_layout, join_state, split_state
 from quorate.loops.ddp.overlap import overlapping_exchange
 
 _FEW = 8  # workers up to which codecs with several rounds of communication sum by `direct`

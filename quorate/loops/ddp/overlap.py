@@ -17,25 +17,25 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from quorate.core import missing_gradients
-from quorate.core._torch_internals import call_after_backward
 from quorate.core.device_time import Mark, mark, seconds_between
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand, StepContext
+from quorate.core.torch_internals import call_after_backward
 from quorate.core.trees import map_tree
 from quorate.engines.processes.coroutines import StartedCoroutine, Work
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
-from quorate.exchange._named_buckets import bucket_layout, join_state, split_state
 from quorate.exchange.aggregators import aggregator_name
 from quorate.exchange.codecs import State
-from quorate.exchange.codecs._properties import has_cpu_kernels, load_cpu_kernels
+from quorate.exchange.codecs.common.properties import has_cpu_kernels, load_cpu_kernels
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.collectives.auto import overlapping
-from quorate.exchange.encoding import _cpu_kernels
-from quorate.exchange.encoding._segments import copy_segments
+from quorate.exchange.encoding import cpu_kernels
+from quorate.exchange.encoding.segments import copy_segments
 from quorate.exchange.exchange import Exchange, Weights
-from quorate.loops.ddp._grad_scalers import has_grad_scaler
-from quorate.loops.group._bucket_queue import BucketQueue
+from quorate.exchange.named_buckets import bucket_layout, join_state, split_state
+from quorate.loops.ddp.grad_scalers import has_grad_scaler
+from quorate.loops.group.bucket_queue import BucketQueue
 
 _FIRST = 1 << 20  # bytes of the bucket that is complete first, as in torch's DDP
 _OTHERS = 25 << 20
@@ -339,7 +339,7 @@ class Bucket:
         """Copy a gradient into the bucket, unless a kernel can read it where it is."""
         self._uncopied.pop(position, None)
         is_long = gradient.numel() >= _LONG and not gradient.is_sparse
-        if is_long and _cpu_kernels.usable(gradient, self.flat) and self._has_kernel():
+        if is_long and cpu_kernels.usable(gradient, self.flat) and self._has_kernel():
             self._uncopied[position] = gradient
         else:
             self.views[position].copy_(gradient)

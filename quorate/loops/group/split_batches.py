@@ -16,9 +16,9 @@ from quorate.core.errors import QuorateError
 from quorate.core.torchrun import under_torchrun
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same
-from quorate.loops._node.random_streams import use_generator_of_rank_zero
-from quorate.loops._work.turns import divide_rows
 from quorate.loops.group.training_loop import DistributedLoop
+from quorate.loops.node.random_streams import use_generator_of_rank_zero
+from quorate.loops.work.turns import divide_rows
 
 _KEPT = (
     *("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context"),

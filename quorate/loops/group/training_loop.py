@@ -14,17 +14,17 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
-from quorate.loops._loop import Loop
-from quorate.loops._parties.party import read_own_data
-from quorate.loops._script_warnings import warn_in_script
-from quorate.loops._step.step import Step
-from quorate.loops.group._loads import find_share, has_memory
-from quorate.loops.group._loop_state import warn
-from quorate.loops.group._meetings import Meetings
-from quorate.loops.group._optimizer_loop import Program
-from quorate.loops.group._transport import GroupTransport
-from quorate.loops.script._distributed_checkpoints import CLOCK_KEY
-from quorate.loops.script._watched import WatchedScript
+from quorate.loops.group.loads import find_share, has_memory
+from quorate.loops.group.loop_state import warn
+from quorate.loops.group.meetings import Meetings
+from quorate.loops.group.optimizer_loop import Program
+from quorate.loops.group.transport import GroupTransport
+from quorate.loops.loop import Loop
+from quorate.loops.parties.party import read_own_data
+from quorate.loops.script.distributed_checkpoints import CLOCK_KEY
+from quorate.loops.script_warnings import warn_in_script
+from quorate.loops.step.step import Step
+from quorate.loops.step.watched import WatchedScript
 
 
 def _as_module(copy: Any) -> nn.Module:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from quorate.core._library_versions import require_attributes
+from quorate.core.library_versions import require_attributes
 
 
 def list_prepared_schedulers(accelerator: Any) -> list[Any]:

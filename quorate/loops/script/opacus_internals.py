@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from quorate.core._library_versions import require_attributes
+from quorate.core.library_versions import require_attributes
 
 
 def get_wrapped_module(wrapper: Any) -> Any:

@@ -19,9 +19,9 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
-from quorate.core._library_versions import require_supported
 from quorate.core.errors import RecipeError
 from quorate.core.extras import install_command
+from quorate.core.library_versions import require_supported
 
 Sampling = Literal["none", "poisson", "fixed"]
 

@@ -23,19 +23,19 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.func import functional_call, grad, vmap
 
-from quorate.core._precision import widen_dtype
-from quorate.core._torch_internals import AnyBatchNorm, count_writes
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.normalizer import compute_normalizer
+from quorate.core.precision import widen_dtype
 from quorate.core.prng import Rand
+from quorate.core.torch_internals import AnyBatchNorm, count_writes
 from quorate.privacy.differential.example_loss import ExampleLoss
 from quorate.privacy.differential.noise import add_gaussian
 from quorate.privacy.differential.randomness import Randomness, uniform
 from quorate.tasks import Data, own_loss
-from quorate.tasks.data._reading import is_one_row
-from quorate.training._trial_pass import isolate
+from quorate.tasks.data.reading import is_one_row
 from quorate.training.call_mode import find_tensors
 from quorate.training.gradient import Batch, Gradient, Objective, TaskError, describe_exception, require_finite
+from quorate.training.trial_pass import isolate
 
 _MEMORY = 1 << 26  # entries of per-sample gradients at a time
 _ACTIVATIONS = 1 << 30  # bytes that the backward pass of some examples needs

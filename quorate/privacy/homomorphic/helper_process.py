@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import IO
 
 from quorate.core.errors import RunError
-from quorate.privacy.homomorphic import _openfhe
+from quorate.privacy.homomorphic import openfhe
 
 PYTHONS = ("python3.10", "python3.12")
 """The Python versions for which OpenFHE's current release has wheels."""
@@ -45,7 +45,7 @@ class HelperProcess:
         # -E: paths of this Python's packages are of no use to another one. Threads that wait must not keep cores busy.
         try:
             self._process = subprocess.Popen(
-                [python, "-E", _openfhe.__file__],
+                [python, "-E", openfhe.__file__],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,
@@ -63,7 +63,7 @@ class HelperProcess:
         return self._process.pid
 
     def __call__(self, name: str, *arguments: bytes | memoryview) -> list[bytes]:
-        """Call the named method of `_openfhe.Calls` in the helper process, and return its results.
+        """Call the named method of `openfhe.Calls` in the helper process, and return its results.
 
         Raises:
             RunError: if it fails.
@@ -71,7 +71,7 @@ class HelperProcess:
         assert self._process.stdin is not None
         with self._lock:
             try:
-                _openfhe.send(self._process.stdin, [name.encode(), *arguments])
+                openfhe.send(self._process.stdin, [name.encode(), *arguments])
             except (BrokenPipeError, ValueError) as error:
                 raise self._handle_exit() from error
             return self._receive()
@@ -80,7 +80,7 @@ class HelperProcess:
         """Read the helper's reply and return its results; raise a `RunError` if the call failed or the helper died."""
         assert self._process.stdout is not None
         try:
-            status, *results = _openfhe.receive(self._process.stdout)
+            status, *results = openfhe.receive(self._process.stdout)
         except EOFError as error:
             raise self._handle_exit() from error
         if status != b"ok":
@@ -123,10 +123,10 @@ class ThisProcess:
 
     def __init__(self) -> None:
         """Initialise OpenFHE in the current process, with a lock that serialises calls."""
-        self._calls, self._lock = _openfhe.Calls(), threading.Lock()
+        self._calls, self._lock = openfhe.Calls(), threading.Lock()
 
     def __call__(self, name: str, *arguments: bytes | memoryview) -> list[bytes]:
-        """Call the named method of `_openfhe.Calls`, and return its results."""
+        """Call the named method of `openfhe.Calls`, and return its results."""
         with self._lock:
             try:
                 return list(getattr(self._calls, name)(*map(bytes, arguments)))

@@ -22,8 +22,8 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError, RunError
-from quorate.privacy.homomorphic._openfhe import MODULI, MOST_ADDED, MOST_KEYS, RING, TOWERS
 from quorate.privacy.homomorphic.helper_process import Call, connect
+from quorate.privacy.homomorphic.openfhe import MODULI, MOST_ADDED, MOST_KEYS, RING, TOWERS
 
 __all__ = [
     "CIPHERTEXT",

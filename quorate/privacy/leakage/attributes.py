@@ -23,7 +23,7 @@ from quorate.privacy.leakage.minimise import minimise
 from quorate.privacy.leakage.roc import clopper_pearson
 from quorate.privacy.leakage.sample_losses import adversary_training, per_sample_losses
 from quorate.tasks import Data
-from quorate.tasks.data._reading import load_into_memory
+from quorate.tasks.data.reading import load_into_memory
 
 _MOST_VALUES = 1_000
 _DECAY = 1e-4  # weight of the squared parameters of the logistic regression

@@ -20,7 +20,7 @@ from quorate.privacy.leakage.roc import Rate, area_under_curve, true_positive_ra
 from quorate.privacy.leakage.sample_losses import adversary_training, confidence, per_sample_losses
 from quorate.privacy.leakage.shadow_models import ShadowLosses, shadow_losses
 from quorate.tasks import Data
-from quorate.tasks.data._reading import load_into_memory
+from quorate.tasks.data.reading import load_into_memory
 from quorate.tasks.data.samples import Samples
 
 _PRIOR = 16  # weight, in shadow models, of the pooled variance in each sample's variance estimate

@@ -10,17 +10,17 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from quorate.core._precision import widen
-from quorate.core._torch_internals import tree_leaves, tree_map
 from quorate.core.errors import RecipeError, suggestion
+from quorate.core.precision import widen
 from quorate.core.prng import Rand
+from quorate.core.torch_internals import tree_leaves, tree_map
 from quorate.privacy.leakage import Finding, Knowledge, View
-from quorate.privacy.leakage._joined_inputs import accept_joined, can_join, join_inputs, widen_batch
 from quorate.privacy.leakage.comparison import chance_quality, compare, is_exact, quality_metric
 from quorate.privacy.leakage.embeddings import recover_tokens, token_f1_score
 from quorate.privacy.leakage.feature_inversion import invert_features
 from quorate.privacy.leakage.first_layer import recover_inputs
 from quorate.privacy.leakage.gradient_inversion import deep_leakage, inverting_gradients
+from quorate.privacy.leakage.joined_inputs import accept_joined, can_join, join_inputs, widen_batch
 from quorate.privacy.leakage.known_model import KnownModel
 from quorate.privacy.leakage.labels import apportion, last_bias, recover_labels
 from quorate.privacy.leakage.observation import Observation

@@ -13,7 +13,7 @@ from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Knowledge
 from quorate.tasks import Data, own_loss
-from quorate.tasks.data._reading import read_sample
+from quorate.tasks.data.reading import read_sample
 from quorate.tasks.partitions.iid import iid
 from quorate.training.gradient import TaskError, describe_exception
 from quorate.training.metrics.evaluation import MOST_SAMPLES, compute_output

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import copy_with_parameters
 from quorate.core.errors import RunError
+from quorate.core.torch_internals import copy_with_parameters
 from quorate.privacy.private_prediction import layers
 
 _IGNORED = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Identity)

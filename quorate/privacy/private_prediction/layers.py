@@ -14,8 +14,8 @@ from typing import Protocol
 from torch import Tensor, nn
 from torch.nn import functional
 
-from quorate.core._torch_internals import get_child_table
 from quorate.core.errors import RunError
+from quorate.core.torch_internals import get_child_table
 from quorate.privacy.private_prediction import comparisons
 from quorate.privacy.private_prediction.comparisons import Rounds
 from quorate.privacy.private_prediction.ring import FRACTION, Factor, encode, matmul, truncate_share

@@ -27,7 +27,7 @@ Words = Message
 """A message of integer tensors (int8, int16 or int32), whose sums wrap around at the word length."""
 
 MEMBERS = "members"
-"""The kind of requests by which clients learn that others have new keys; see `_members`."""
+"""The kind of requests by which clients learn that others have new keys; see `common.members`."""
 VERDICTS = "verdicts"
 """The kind of requests by which the server of encrypted proofs asks the key holder whether uploads are forged."""
 KINDS = ("keys", "shares", "survivors", "sum", MEMBERS, VERDICTS)

@@ -31,10 +31,10 @@ from quorate.core.messages import Message
 from quorate.core.registry import ADDED
 from quorate.privacy.homomorphic.scheme import MOST_KEYS, PUBLIC_KEY
 from quorate.privacy.secure_aggregation import Participant, Steps, Upload, Words
-from quorate.privacy.secure_aggregation._encrypted_sums import MOST_TERMS
-from quorate.privacy.secure_aggregation._joint_key import identities
-from quorate.privacy.secure_aggregation._openfhe_protocol import OpenFheProtocol
-from quorate.privacy.secure_aggregation._seal_protocol import SealProtocol
+from quorate.privacy.secure_aggregation.common.encrypted_sums import MOST_TERMS
+from quorate.privacy.secure_aggregation.common.joint_key import identities
+from quorate.privacy.secure_aggregation.common.openfhe_protocol import OpenFheProtocol
+from quorate.privacy.secure_aggregation.common.seal_protocol import SealProtocol
 
 _HOLDERS = 5
 _OPENFHE_TENSORS = {"sealed", "terms", "keys"}  # each request with tensors has one of them, and none of SEAL's has

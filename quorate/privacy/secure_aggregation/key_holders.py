@@ -49,8 +49,8 @@ from quorate.privacy.secure_aggregation import (
     Upload,
     Words,
 )
-from quorate.privacy.secure_aggregation._masks import add_mask
-from quorate.privacy.secure_aggregation._members import require_member
+from quorate.privacy.secure_aggregation.common.masks import add_mask
+from quorate.privacy.secure_aggregation.common.members import require_member
 
 _LABEL = b"quorate key holders 1"
 _HOLDERS, _STREAMS = 5, 40  # by default; at most

@@ -50,17 +50,24 @@ from quorate.privacy.secure_aggregation import (
     Upload,
     Words,
 )
-from quorate.privacy.secure_aggregation._masks import add_mask
-from quorate.privacy.secure_aggregation._members import require_member
-from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, KNOWN, SHARED, SURVIVED, client_ring, clients_at
-from quorate.privacy.secure_aggregation._pairwise_keys import KEYS, Keys, cipher, derive_mask_key, public_key
-from quorate.privacy.secure_aggregation._pairwise_memory import (
+from quorate.privacy.secure_aggregation.common.masks import add_mask
+from quorate.privacy.secure_aggregation.common.members import require_member
+from quorate.privacy.secure_aggregation.common.pairwise_graph import (
+    ABSENT,
+    KNOWN,
+    SHARED,
+    SURVIVED,
+    client_ring,
+    clients_at,
+)
+from quorate.privacy.secure_aggregation.common.pairwise_keys import KEYS, Keys, cipher, derive_mask_key, public_key
+from quorate.privacy.secure_aggregation.common.pairwise_memory import (
     Memory,
     new_keys,
     require_next,
     require_single_survivor_list,
 )
-from quorate.privacy.secure_aggregation._shamir import SHARE_BYTES, combine, split
+from quorate.privacy.secure_aggregation.common.shamir import SHARE_BYTES, combine, split
 
 _SEALED_BYTES = 2 * SHARE_BYTES + 16
 

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from quorate.core import units as quantities
 from quorate.programs.cuts import Machine, Machines, Pipeline, TooLargeError, UnitCosts, require_enough
-from quorate.programs.cuts._division import division_times, minimise_slowest_part, minimise_step_time, range_sums
+from quorate.programs.cuts.common.division import division_times, minimise_slowest_part, minimise_step_time, range_sums
 
 Measure = Literal["multiplications", "measured"]
 
@@ -72,7 +72,7 @@ def _best_ends(units: tuple[UnitCosts, ...], holders: tuple[int, ...], pipeline:
 
 
 def part_times(units: Sequence[UnitCosts], holders: Sequence[int], pipeline: Pipeline) -> tuple[Tensor, Tensor]:
-    """Return the compute times and the send times of every possible part on its machine, as `_division` needs them.
+    """Return the compute times and the send times of every possible part on its machine, as `division` needs them.
 
     A machine computes while it sends and receives. If it holds several parts, each gets an equal share of its memory.
     """

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from quorate.programs.cuts import UnitCosts, require_enough
-from quorate.programs.cuts._division import minimise_slowest_part, range_sums
+from quorate.programs.cuts.common.division import minimise_slowest_part, range_sums
 
 
 def equal(units: Sequence[UnitCosts], holders: Sequence[int]) -> list[int]:

@@ -7,7 +7,7 @@ from typing import Any
 
 from quorate.core.messages import Message
 from quorate.core.node import Departed, Node
-from quorate.programs._barrier import is_barrier
+from quorate.programs.common.barrier import is_barrier
 
 
 class WorkerClocks:

@@ -13,8 +13,8 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.core.node import Node
-from quorate.privacy._public_errors import describe_publicly
-from quorate.training._task_errors import describe_exception
+from quorate.privacy.public_errors import describe_publicly
+from quorate.training.task_errors import describe_exception
 
 SCHEMA = 9  # the tag
 MAX_SCHEMA_BYTES = 1 << 24

@@ -16,7 +16,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node, once_in_simulation
 from quorate.exchange.aggregators import aggregator_name
-from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.aggregators.common.properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from quorate.core.errors import RecipeError
 from quorate.programs.schedules import Action, Kind, assign_micro_batches
-from quorate.programs.schedules._rounds import interleaved_pass_order
+from quorate.programs.schedules.common.rounds import interleaved_pass_order
 
 
 def interleaved(rank: int, ranks: int, micro_batches: int, *, parts: int = 2) -> list[Action]:

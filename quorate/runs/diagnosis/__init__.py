@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from torch import Tensor
 
-from quorate.core._run_facts import is_simulated
 from quorate.core.files import quote_path
+from quorate.core.run_facts import is_simulated
 from quorate.runs.diagnosis.evidence import AT_CHANCE, BASELINES, INITIAL, LABELS, POOR
 from quorate.runs.diagnosis.evidence import Evidence as Evidence
 
@@ -96,7 +96,7 @@ def diagnose(
             evidence.tested.training.gradient.adopt(evidence.parameters[:])
     is_enabled = confirm is not None or os.environ.get(SWITCH) != "0"
     if is_enabled and evidence.tested is not None and evidence.recipe.task_properties.reads_table:
-        from quorate.runs.diagnosis._table_baselines import compare_with_baselines
+        from quorate.runs.diagnosis.table_baselines import compare_with_baselines
 
         compared = compare_with_baselines(evidence)
         if compared is not None:

@@ -15,8 +15,8 @@ from torch import Tensor
 from quorate.runs import run_folder
 from quorate.runs.diagnosis.tested import Tested
 from quorate.runs.recipe.recipe import Recipe
-from quorate.statistics._withheld import withholds_classes
 from quorate.statistics.results import read_study
+from quorate.statistics.withheld import withholds_classes
 from quorate.tasks import logits
 from quorate.tasks.data.rows import UnequalShapes
 from quorate.training.metrics.evaluation import compute_output

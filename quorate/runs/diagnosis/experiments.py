@@ -32,7 +32,7 @@ from quorate.runs.open_run import build_program, is_divergence
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.schema import DEFAULTS
 from quorate.runs.recorder import IntervalRecorder
-from quorate.training._layer_counts import count_by_layer
+from quorate.training.layer_counts import count_by_layer
 from quorate.training.training import Training
 
 UNCHANGED = Change("no change")

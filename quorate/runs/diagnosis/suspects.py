@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core import registry
-from quorate.core._torch_internals import AnyConvolution, AnyDropout
 from quorate.core.normalizer import unwrap_loss
+from quorate.core.torch_internals import AnyConvolution, AnyDropout
 from quorate.runs.diagnosis.tested import Tested
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task

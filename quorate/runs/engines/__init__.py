@@ -168,7 +168,7 @@ class Engine:
         Raises:
             QuorateError: if the recipe can't be run here.
         """
-        from quorate.runs._preparation import Launcher, prepare_run
+        from quorate.runs.preparation import Launcher, prepare_run
 
         def report(topic: str, note: str) -> None:
             if topic not in self._topics_of_children:

@@ -21,11 +21,11 @@ from quorate.programs import find_ending
 from quorate.runs import run_folder
 from quorate.runs.devices import choose_shared_device, move_training, with_settings
 from quorate.runs.engines import Engine
-from quorate.runs.engines._undeclared_programs import guard_shared_tensors
 from quorate.runs.open_run import Log, OpenRun, build_program, build_run_exchange, is_divergence
-from quorate.runs.recipe._evaluation_interval import settle_evaluation_interval
+from quorate.runs.recipe.evaluation_interval import settle_evaluation_interval
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.stop_checkpoint import stop_checkpoint
+from quorate.runs.undeclared_programs import guard_shared_tensors
 from quorate.tasks.partitions.iid import iid
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
@@ -50,7 +50,7 @@ class Simulator(Engine):
         """Load the task; if the program restarts on membership changes, every worker gets access to all data."""
         torch.set_num_threads(recipe.simulator.threads)
         if restarts_on_member_change(recipe, resolve_fault_schedule(recipe, size)):
-            from quorate.runs._elastic_task import load_elastic_training
+            from quorate.runs.elastic_task import load_elastic_training
 
             return load_elastic_training(recipe, data)
         return _fit_to_cluster(recipe, size, super().load(recipe, size, data))
@@ -198,7 +198,7 @@ def adapt_to_membership(recipe: Recipe, size: int, training: PreparedTask) -> Pr
     """Return the prepared task for a simulation, converted to an elastic one if membership changes restart it."""
     if not restarts_on_member_change(recipe, resolve_fault_schedule(recipe, size)):
         return training
-    from quorate.runs._elastic_task import with_all_data
+    from quorate.runs.elastic_task import with_all_data
 
     return with_all_data(recipe, training)
 

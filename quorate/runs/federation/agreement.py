@@ -14,8 +14,8 @@ from typing import Any
 from safetensors import safe_open
 from torch import Tensor
 
-from quorate.core._pinned_weights import find_tensor_file
 from quorate.core.errors import RecipeError
+from quorate.core.pinned_weights import find_tensor_file
 from quorate.engines.grpc.data_comparison import Compare
 from quorate.engines.grpc.protocol import (
     _UNTRAINED,
@@ -35,8 +35,8 @@ from quorate.federated.round_settings import least_samples
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
-from quorate.tasks.data._test_share import fill_test_share
 from quorate.tasks.data.description import Description, describe, differences
+from quorate.tasks.data.test_share import fill_test_share
 from quorate.tasks.data_gate import list_pretrained_models
 from quorate.tasks.models.digests import digest_tensor
 from quorate.tasks.models.identity import BaseIdentity

@@ -24,8 +24,6 @@ from quorate.federated import Reply, Request
 from quorate.federated.auditing.upload_auditor import UploadAuditor
 from quorate.federated.client import make_client
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.runs.federation._run_rules import follow_run_rules
-from quorate.runs.federation._server_weights import receive_weights
 from quorate.runs.federation.agreement import (
     _identify_untrained_weights,
     base_model_fingerprints,
@@ -42,6 +40,8 @@ from quorate.runs.federation.handshake import (
     request_limits,
     require_federated,
 )
+from quorate.runs.federation.run_rules import follow_run_rules
+from quorate.runs.federation.server_weights import receive_weights
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 

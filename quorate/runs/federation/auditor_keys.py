@@ -12,7 +12,7 @@ from quorate.core.keys import Unsealer
 from quorate.core.settings import AuditorSettings
 from quorate.federated.auditing.audits import assign_auditors
 from quorate.federated.client import Client
-from quorate.privacy.secure_aggregation._vaults import load_private_key
+from quorate.privacy.secure_aggregation.common.vaults import load_private_key
 from quorate.runs.federation.common_task import agreed_task_settings
 from quorate.runs.recipe.recipe import Recipe
 

@@ -23,18 +23,15 @@ from quorate.engines.grpc.client import FederationClient
 from quorate.engines.grpc.client_runtime import ClientRuntime
 from quorate.engines.grpc.protocol import ReplyHeader
 from quorate.federated import InMemoryReply, Request
-from quorate.federated._scoring import is_score
 from quorate.federated.client import ClientTask, make_client
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.round_settings import least_samples
+from quorate.federated.scoring import is_score
 from quorate.federated.statistics import COUNTS_ROWS, is_query
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.privacy.secure_aggregation import VERDICTS
-from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import move_training, require_mps_support, require_repeatable, require_tolerance
-from quorate.runs.federation._run_rules import follow_run_rules
-from quorate.runs.federation._server_weights import identify_evaluated_weights, receive_weights
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     _identify_untrained_weights,
@@ -58,9 +55,12 @@ from quorate.runs.federation.handshake import (
 )
 from quorate.runs.federation.home import private_home
 from quorate.runs.federation.repeated_rounds import with_last_round
+from quorate.runs.federation.run_rules import follow_run_rules
+from quorate.runs.federation.server_weights import identify_evaluated_weights, receive_weights
 from quorate.runs.federation.study_rows import require_same_rows
 from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.memory.shortage import warn_of_shortage
+from quorate.runs.preparation import RemoteClient, prepare_party
 from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.data import readable
@@ -70,7 +70,7 @@ from quorate.training.gradient import Batch, TaskError
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
-    from quorate.privacy.secure_aggregation._vaults import ClientSecrets
+    from quorate.privacy.secure_aggregation.common.vaults import ClientSecrets
 
 Sends = Callable[[ReplyHeader], None]
 COUNTS = "counts"
@@ -361,7 +361,7 @@ def load_client_secrets(
     """
     if not recipe.privacy.secure_aggregation:
         return None
-    from quorate.privacy.secure_aggregation._vaults import ClientSecrets
+    from quorate.privacy.secure_aggregation.common.vaults import ClientSecrets
 
     return ClientSecrets(home, recipe.workers, recipe.privacy, identity, pinned)
 

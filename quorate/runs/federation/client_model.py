@@ -13,9 +13,9 @@ from quorate.engines.trace import Trace
 from quorate.federated import Request
 from quorate.federated.client import Client
 from quorate.runs import run_folder
-from quorate.runs._model.signature_file import save_signature
-from quorate.runs.federation._changed_rows import record_changed_rows
+from quorate.runs.federation.changed_rows import record_changed_rows
 from quorate.runs.federation.operators import ENGINE
+from quorate.runs.model.signature_file import save_signature
 from quorate.runs.recipe.recipe import Recipe
 
 

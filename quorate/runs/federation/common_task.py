@@ -22,9 +22,9 @@ import grpc
 import numpy as np
 from safetensors.numpy import load_file
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
+from quorate.core.release_rules import ReleaseRules
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.data_comparison import comparison_reply, report_differences
 from quorate.engines.grpc.listener import listening
@@ -33,13 +33,13 @@ from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
-from quorate.runs.federation._run_rules import ask_for_other_rules, read_columns
-from quorate.runs.federation._settled_features import require_requested_columns
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.private_counts import count_noise_std, count_privacy_charges, describe_shared_columns
+from quorate.runs.federation.run_rules import ask_for_other_rules, read_columns
+from quorate.runs.federation.settled_features import require_requested_columns
 from quorate.runs.privacy_ledger import LEDGER, charge_before, ledger_path
 from quorate.runs.recipe.recipe import Recipe, resolve
-from quorate.tasks.data._test_share import fill_test_share
+from quorate.tasks.data.test_share import fill_test_share
 
 if TYPE_CHECKING:
     from quorate.tasks.columns import ByName
@@ -165,10 +165,10 @@ async def agree_as_server(
     Raises:
         QuorateError: if the data of the clients don't fit together.
     """
-    from quorate.tasks.columns.deviations import LEAST_SITES
     from quorate.tasks.columns.omissions import require_named_columns
     from quorate.tasks.columns.shared import RECOUNTS, find_hidden_scales, refine_bins, sharpen
-    from quorate.tasks.tabular._derived_agreement import settle_derived, wants_derived
+    from quorate.tasks.data.deviations import LEAST_SITES
+    from quorate.tasks.tabular.derived_agreement import settle_derived, wants_derived
 
     wanted, sites = _count_sites(recipe), _Sites(recipe, identity, log)
     count_noise_std(recipe, 0)  # or say now that sites can't agree
@@ -262,7 +262,7 @@ def _derive_settings(
     log: Log,
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the settings of [task] that follow from the last counts, and notes on what they leave out."""
-    from quorate.tasks.columns._coarse_counts import NOTE, derive_coarse_settings, fill_hidden_classes
+    from quorate.tasks.columns.coarse_counts import NOTE, derive_coarse_settings, fill_hidden_classes
     from quorate.tasks.columns.counting import derive_task_settings
     from quorate.tasks.columns.omissions import _name_section, list_omissions
     from quorate.tasks.tabular.agreement import complete_settings
@@ -319,7 +319,7 @@ class _Sites:
     @property
     def is_coarse(self) -> bool:
         """Whether any site coarsens its counts."""
-        from quorate.tasks.columns._coarse_counts import has_coarse_counts
+        from quorate.tasks.columns.coarse_counts import has_coarse_counts
 
         return has_coarse_counts(self._columns.values())
 
@@ -371,7 +371,7 @@ class _Sites:
         from quorate.tasks.columns.encoding import format_value
         from quorate.tasks.columns.omissions import _name_section
         from quorate.tasks.columns.shared import merge_schemas
-        from quorate.tasks.tabular._events import name_censoring
+        from quorate.tasks.tabular.events import name_censoring
 
         self._answer = Answer(state="wait")
         await self._wait_for_clients(self._columns, wanted)
@@ -400,7 +400,7 @@ class _Sites:
 
     async def run_data_comparison(self, columns: Sequence[SharedColumn], total: np.ndarray, wanted: int) -> bool:
         """Let each client compare its data with the summed counts, and return whether all clients still take part."""
-        from quorate.tasks.columns.deviations import find_mixed_kind_columns, suppress_small_counts
+        from quorate.tasks.data.deviations import find_mixed_kind_columns, suppress_small_counts
 
         self.comparison += 1
         self._compared.clear()
@@ -446,8 +446,8 @@ async def agree_as_client(
     Raises:
         QuorateError: if this client's data can't be read, or don't fit those of the others.
     """
-    from quorate.tasks.columns.deviations import deviations, list_suspect_columns
     from quorate.tasks.columns.omissions import _name_section, list_merged_categories
+    from quorate.tasks.data.deviations import deviations, list_suspect_columns
 
     def charge() -> None:
         """Charge this client's privacy ledger for one release of counts."""

@@ -1,7 +1,7 @@
 """The exit gate: the only path by which anything derived from a client's data reaches the server.
 
 A client calls its gate wherever something is sent. This default gate lets everything pass except the private text of
-errors; a site's gate enforces the site's rules (`quorate.sites.site.exit_gate`).
+errors; a site's gate enforces the site's rules (`quorate.sites.disclosure.exit_gate`).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from quorate.core.errors import QuorateError
 from quorate.core.trees import Tree
 from quorate.federated import InMemoryReply
 from quorate.federated.client import Client, ClientTask
-from quorate.privacy._public_errors import describe_publicly
 from quorate.privacy.differential.ledger import Charge
+from quorate.privacy.public_errors import describe_publicly
 from quorate.runs.recipe.recipe import Recipe
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ from quorate.core.errors import RunError
 from quorate.core.log import log_to_stderr as log_to_stderr
 from quorate.core.messages import Message
 from quorate.core.prng import Rand
-from quorate.federated._scoring import is_score
 from quorate.federated.client import Client
 from quorate.federated.pooled_measures import SUMS
+from quorate.federated.scoring import is_score
 from quorate.federated.statistics import is_study_request
 from quorate.privacy.secure_aggregation import KINDS
 from quorate.runs.recipe.recipe import Recipe

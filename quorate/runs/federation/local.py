@@ -27,7 +27,7 @@ from quorate.network.addresses import format_address
 from quorate.network.background import start_task
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
-from quorate.privacy.secure_aggregation._vaults import identity as load_client_key
+from quorate.privacy.secure_aggregation.common.vaults import identity as load_client_key
 from quorate.runs import run_folder
 from quorate.runs.devices import UnusedDevice
 from quorate.runs.federation import roles

@@ -54,7 +54,7 @@ def load_personal_parameters(run: Path, recipe: Recipe, training: Training, para
 
 def _warn_if_untrained(run: Path, recipe: Recipe, training: Training, client: int | None) -> None:
     """Warn if the server's model is used, although the clients have kept a part of it to themselves."""
-    from quorate.runs._model.continuing import lacks_global_model
+    from quorate.runs.model.continuing import lacks_global_model
 
     has_local_buffers = training.task.buffers.name == "local" and training.layout.buffers > 0
     is_partial = has_local_buffers or lacks_global_model(recipe.program.keywords.get("algorithm"))

@@ -8,26 +8,26 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from quorate.core._run_facts import is_simulated
 from quorate.core.files import write_atomically
+from quorate.core.run_facts import is_simulated
 from quorate.runs import run_folder
-from quorate.runs.federation.site_names import name_local_sites
-from quorate.runs.recipe._partitions import divides_by_owner
+from quorate.runs.recipe.partitions import divides_by_owner
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.cohort_files import write_cohort_files
 from quorate.runs.report.table_file import csv_text
-from quorate.statistics._checks.findings import word_findings
-from quorate.statistics._details import NOT_CHECKED, Details
-from quorate.statistics._omissions import list_omissions
+from quorate.runs.validation.site_names import name_local_sites
+from quorate.statistics.checks.findings import word_findings
+from quorate.statistics.details import NOT_CHECKED, Details
 from quorate.statistics.evaluation.alignment import align_with_cohort
-from quorate.statistics.regression._proportional_hazards import warn_of_trends
+from quorate.statistics.omissions import list_omissions
 from quorate.statistics.regression.labels import Labels, list_names
+from quorate.statistics.regression.proportional_hazards import warn_of_trends
 from quorate.statistics.regression.summary import summarize_fit
 from quorate.statistics.regression.weights import is_relative_to_medians
 from quorate.statistics.results import Regression, Study, write_study
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Schema
-from quorate.tasks.tabular._events import warn_of_event
+from quorate.tasks.tabular.events import warn_of_event
 
 if TYPE_CHECKING:
     from quorate.programs.regression import FittedStudy

@@ -19,15 +19,15 @@ from quorate.core.checkpoint import Checkpoint
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Server
-from quorate.federated._last_model import read_last_score
 from quorate.federated.client import Client, make_client
 from quorate.federated.client_measures import METRIC
+from quorate.federated.last_model import read_last_score
 from quorate.federated.round_log import RoundLog, excluded_clients
 from quorate.federated.validation.comparison import comparison_metrics
 from quorate.runs import run_folder
+from quorate.runs.federation.round_archive import commitment_writer
 from quorate.runs.open_run import OpenRun, Program, Records
 from quorate.runs.privacy_ledger import epsilons, record_end, with_budget
-from quorate.runs.proofs.round_archive import commitment_writer
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class Rounds:
         """
         if self.clients.trains:
             return cast(Tensor, returned)
-        from quorate.runs.federation._evaluation_results import record_evaluation
+        from quorate.runs.federation.evaluation_results import record_evaluation
         from quorate.runs.federation.regression_results import record_regression
 
         invited = () if identity is None else identity.registry.clients

@@ -32,15 +32,6 @@ from quorate.federated.validation.remote_evaluation import compare, send_model
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
-from quorate.runs._finishing import FINISHING
-from quorate.runs._model.continuing import inherit_settings
-from quorate.runs._preparation import RemoteServer, prepare_party
-from quorate.runs.federation._server_weights import (
-    identify_evaluated_weights,
-    offer_weights,
-    require_same_weights,
-)
-from quorate.runs.federation._withheld_measures import align_comparison
 from quorate.runs.federation.agreement import (
     WAITING,
     _expect_untrained_weights,
@@ -71,14 +62,23 @@ from quorate.runs.federation.handshake import (
 )
 from quorate.runs.federation.operators import ENGINE, Ports, _disconnect_revoked, control_port, listening_log
 from quorate.runs.federation.rounds import open_round_records
-from quorate.runs.federation.site_names import name_sites_in_errors
+from quorate.runs.federation.server_weights import (
+    identify_evaluated_weights,
+    offer_weights,
+    require_same_weights,
+)
 from quorate.runs.federation.study import conduct_study, has_study, record_study
+from quorate.runs.federation.withheld_measures import align_comparison
+from quorate.runs.finishing import FINISHING
 from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.memory.shortage import warn_of_shortage
+from quorate.runs.model.continuing import inherit_settings
 from quorate.runs.open_run import OpenRun
+from quorate.runs.preparation import RemoteServer, prepare_party
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 from quorate.runs.validation import trains_folds
+from quorate.runs.validation.site_names import name_sites_in_errors
 
 Companion = Callable[[FederationServer], AbstractAsyncContextManager[object]]
 

@@ -21,17 +21,17 @@ from quorate.federated.client import Client
 from quorate.federated.local import Train
 from quorate.federated.validation.comparison import COMPARING, FOLDER, Comparison
 from quorate.runs import run_folder
-from quorate.runs.federation._withheld_measures import align_comparison
 from quorate.runs.federation.personal_models import save_personal_models
+from quorate.runs.federation.round_archive import client_log_writer
 from quorate.runs.federation.rounds import open_round_records
-from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.federation.study import has_study, is_evaluated, record_study, simulate_study
+from quorate.runs.federation.withheld_measures import align_comparison
 from quorate.runs.open_run import OpenRun
 from quorate.runs.privacy_ledger import with_simulated_noise
-from quorate.runs.proofs.round_archive import client_log_writer
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 from quorate.runs.validation import trains_folds
+from quorate.runs.validation.site_names import name_local_sites
 from quorate.training.training import Training
 
 

@@ -20,11 +20,11 @@ from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.rounds import StatisticsRounds
 from quorate.federated.validation.comparison import sample_clients
 from quorate.runs import run_folder
-from quorate.runs.federation._withheld_measures import align_with_test_metrics
-from quorate.runs.federation.site_names import name_local_sites
-from quorate.runs.recipe._partitions import divides_at_random, divides_by_owner
+from quorate.runs.federation.withheld_measures import align_with_test_metrics
+from quorate.runs.recipe.partitions import divides_at_random, divides_by_owner
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.validation import add_task_warnings, trains_folds
+from quorate.runs.validation.site_names import name_local_sites
 from quorate.statistics import Procedure
 from quorate.statistics.results import Study, read_study, write_study
 
@@ -67,9 +67,9 @@ async def conduct_study(
     """
     from quorate.federated.held_out import compare_with_own_models, evaluate_model
     from quorate.runs.validation.federation import FederatedFolds
-    from quorate.statistics._disclosure.screening.scope import Scope
-    from quorate.statistics._omissions import list_omissions
-    from quorate.statistics._screening.procedure import screen_and_describe
+    from quorate.statistics.disclosure.screening.scope import Scope
+    from quorate.statistics.omissions import list_omissions
+    from quorate.statistics.screening.procedure import screen_and_describe
 
     schema, notes, found = clients.schema, list[str](), dict[str, Any]()
     assert schema is not None

@@ -35,8 +35,6 @@ from quorate.federated.client import ClientTask, make_client
 from quorate.federated.statistics.catalog import trains_model
 from quorate.federated.validation.remote_evaluation import compare
 from quorate.runs import run_folder
-from quorate.runs._finishing import FINISHING
-from quorate.runs._preparation import RemoteClient, RemoteServer, prepare_party
 from quorate.runs.federation.agreement import (
     _expect_untrained_weights,
     _identify_untrained_weights,
@@ -58,7 +56,9 @@ from quorate.runs.federation.handshake import (
     require_federated,
 )
 from quorate.runs.federation.rounds import open_round_records
+from quorate.runs.finishing import FINISHING
 from quorate.runs.open_run import OpenRun
+from quorate.runs.preparation import RemoteClient, RemoteServer, prepare_party
 from quorate.runs.privacy_ledger import with_own_budget
 from quorate.runs.recipe.recipe import Recipe, load
 from quorate.runs.trackers import VARIABLE

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from quorate.core import limits, units
-from quorate.core._program_traits import get_traits
 from quorate.core.cluster import values_by_machine
 from quorate.core.log import Problem
+from quorate.core.program_traits import get_traits
 from quorate.runs import workloads
 from quorate.runs.memory import estimates
 from quorate.runs.memory.estimates import Estimate, MemoryForecast
@@ -222,7 +222,7 @@ def _count_positions(training: Training) -> int:
     if not len(data):
         return 1
     if data._is_ragged:
-        from quorate.tasks.data._token_rows import TokenRows  # which only texts need
+        from quorate.tasks.data.token_rows import TokenRows  # which only texts need
 
         assert isinstance(data, TokenRows)
         return data.width

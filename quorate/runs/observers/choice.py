@@ -14,8 +14,8 @@ from typing import Any
 
 from quorate.core.trees import Tree, branch
 from quorate.engines import Recorder
-from quorate.programs._auto.simulated_script import CLOCK
-from quorate.programs._auto.ways import CHOICE, Way
+from quorate.programs.auto_choice.simulated_script import CLOCK
+from quorate.programs.auto_choice.ways import CHOICE, Way
 from quorate.runs import run_folder
 
 

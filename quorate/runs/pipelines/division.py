@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from quorate.core.mesh import Place
 from quorate.programs.pipeline import divide_model as divided
 from quorate.programs.schedules import Action
-from quorate.programs.schedules._memory import peak_activations
+from quorate.programs.schedules.common.memory import peak_activations
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.tables.machines import bytes_of_parameter
 from quorate.training.splitting.divided_training import DividedTraining

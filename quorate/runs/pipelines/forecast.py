@@ -14,12 +14,12 @@ from quorate.core.prng import Rand
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.cost_model import EqualLinks, equal_links, message_cost, processor_seconds
 from quorate.programs.schedules import Action, Kind
-from quorate.programs.schedules._step_model import StepModel, Tie
+from quorate.programs.schedules.common.step_model import StepModel, Tie
 from quorate.runs.costs.energy import Energy, energy
 from quorate.runs.pipelines.division import Division, division
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.recipe.summary import collective_name
 from quorate.runs.recipe.tables.machines import machine_speeds, sent_bytes
+from quorate.runs.recipe_summary import collective_name
 from quorate.training.splitting.activations import activation_bytes
 from quorate.training.splitting.divided_training import DividedTraining
 from quorate.training.splitting.pass_times import UnitTimes

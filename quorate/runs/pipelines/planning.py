@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from quorate.core.errors import RecipeError
-from quorate.programs.cuts._unit_costs import unit_costs
+from quorate.programs.cuts.common.unit_costs import unit_costs
 from quorate.runs.pipelines import is_pipeline, override_tables
 from quorate.runs.pipelines.division import division
 from quorate.runs.pipelines.forecast import forecast

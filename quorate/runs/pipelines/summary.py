@@ -9,8 +9,8 @@ from pathlib import Path
 from quorate.core import registry, units
 from quorate.core.cluster import Cluster
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.programs.cuts._order import best_order
-from quorate.programs.cuts._unit_costs import unit_costs
+from quorate.programs.cuts.common.order import best_order
+from quorate.programs.cuts.common.unit_costs import unit_costs
 from quorate.runs.pipelines import override_tables
 from quorate.runs.pipelines.division import Stage
 from quorate.runs.pipelines.forecast import Forecast, forecast

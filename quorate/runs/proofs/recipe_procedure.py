@@ -19,11 +19,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.core._program_traits import get_traits
-from quorate.core._release_rules import RULES_OF_0_4, RULES_OF_0_5, RULES_OF_0_7, RULES_OF_0_9, began_before
 from quorate.core.digests import digest_of_json
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
+from quorate.core.program_traits import get_traits
+from quorate.core.release_rules import RULES_OF_0_4, RULES_OF_0_5, RULES_OF_0_7, RULES_OF_0_9, began_before
 from quorate.core.trees import Tree, branch, leaves, nest
 from quorate.core.version import VERSION
 from quorate.engines import NullRecorder
@@ -37,7 +37,7 @@ from quorate.runs.engines.simulator import resolve_fault_schedule, restarts_on_m
 from quorate.runs.proofs.corrections import explain_correction
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Data, Task
-from quorate.tasks.data._test_share import fill_test_share
+from quorate.tasks.data.test_share import fill_test_share
 from quorate.training.sync_periods import stateful
 from quorate.training.training import Training
 
@@ -123,7 +123,7 @@ class RecipeProcedure:
         Raises:
             RecipeError: with the setting to change.
         """
-        from quorate.runs._preparation import Launcher, prepare_run
+        from quorate.runs.preparation import Launcher, prepare_run
 
         recipe, name = replace(self._recipe, seed=rand.seed), self._recipe.tables["program"]["name"]
         is_measured = recipe.tables.get("cut", {}).get("costs") == "measured"

@@ -22,9 +22,9 @@ from quorate.core.prng import Rand
 from quorate.core.trees import Tree, leaf, map_tree
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply
-from quorate.federated._running_statistics import adapt_to_model
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.client import uplink_context
+from quorate.federated.running_statistics import adapt_to_model
 from quorate.federated.server_model import ServerModel
 from quorate.proofs.commitments import (
     CLIENT_FILE,
@@ -38,8 +38,8 @@ from quorate.proofs.commitments import (
 )
 from quorate.proofs.merkle import Merkle
 from quorate.runs import run_folder
+from quorate.runs.federation.round_archive import FOLDER, read_round
 from quorate.runs.final_model import flat_parameters
-from quorate.runs.proofs.round_archive import FOLDER, read_round
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.partitions.iid import iid
 from quorate.training.training import Training

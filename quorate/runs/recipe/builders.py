@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from quorate.core import registry
-from quorate.core._program_traits import get_traits
 from quorate.core.cluster import Cluster
 from quorate.core.errors import DataError, QuorateError, RecipeError
 from quorate.core.global_generators import after_import
+from quorate.core.program_traits import get_traits
 from quorate.core.settings import (
     BufferSettings,
     EarlyStoppingSettings,
@@ -21,16 +21,16 @@ from quorate.core.settings import (
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.aggregators import Aggregator, aggregator_name, configured_f, max_byzantine, runtime_arguments
 from quorate.exchange.codecs import Codec
-from quorate.exchange.codecs._properties import sends_unchanged
+from quorate.exchange.codecs.common.properties import sends_unchanged
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives import Collective, _get_setting
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.sparse_collectives import SparseCollective
 from quorate.exchange.sparse_collectives.gather import gather
 from quorate.programs import Plan
-from quorate.runs.recipe._partitions import divides_at_random
+from quorate.runs.recipe.partitions import divides_at_random
 from quorate.tasks import Task
-from quorate.tasks._properties import find_properties
+from quorate.tasks.common.properties import find_properties
 from quorate.tasks.data import SKIP
 from quorate.tasks.data_gate import get_gate, list_pretrained_models
 from quorate.training.lr_schedules import Product

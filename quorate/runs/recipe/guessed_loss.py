@@ -15,8 +15,8 @@ from quorate.core.normalizer import IGNORED
 from quorate.core.registry import short
 from quorate.tasks import Data, accuracy, accuracy_of_probabilities, class_dimension, own_loss
 from quorate.tasks.data import to_device
-from quorate.training._task_errors import is_device_mismatch
 from quorate.training.gradient import apply
+from quorate.training.task_errors import is_device_mismatch
 
 _PROBED = 4  # samples to which the model is applied
 _RESHAPING = ("View", "UnsafeView", "Squeeze", "Unsqueeze", "Reshape", "Select", "Clone")

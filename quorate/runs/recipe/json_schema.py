@@ -26,7 +26,7 @@ from quorate.exchange.aggregators import runtime_arguments
 from quorate.runs.recipe.builders import COMMON_TASK_SETTINGS
 from quorate.runs.recipe.recipe import SETTINGS, Recipe, Seed
 from quorate.runs.recipe.schema import DEFAULTS, OF_LISTS, PARTS, component_arguments
-from quorate.tasks._disclosure.tables.plan import AnalysisPlan
+from quorate.tasks.disclosure.tables.plan import AnalysisPlan
 from quorate.training.optimizer import known_optimizers
 
 Schema = dict[str, Any]

@@ -14,9 +14,9 @@ from quorate.core import global_generators
 from quorate.core.errors import DataError, RecipeError
 from quorate.runs.recipe.guessed_loss import guess_loss
 from quorate.tasks import Data, Task, accuracy
-from quorate.tasks._placement import copy_data_to_host
 from quorate.tasks.data import as_tensor
 from quorate.tasks.data.held_out import split_indices
+from quorate.tasks.data.placement import copy_data_to_host
 from quorate.tasks.data.rows import is_splits
 from quorate.tasks.data.samples import convert_to_data, subset
 from quorate.tasks.models.module_copies import ModuleCopies, detach_model

@@ -70,7 +70,7 @@ def _describe_statistics_disclosure(recipe: Recipe, clients: int) -> dict[str, s
     """Describe what the server learns from a study's statistics, alone and in collusion with sites."""
     if not recipe.privacy.secure_aggregation:
         return {"server": f"each site's own sums over its rows, without noise, and {_OF_SITE}"}
-    from quorate.privacy.secure_aggregation._complete_sums import NEIGHBORS  # needs `cryptography`
+    from quorate.privacy.secure_aggregation.common.complete_sums import NEIGHBORS  # needs `cryptography`
 
     server = f"sums over the rows of all sites, by pairwise masks and without noise, and {_OF_SITE}"
     if recipe.program.keywords.get("site_effects") or recipe.study.leave_one_site_out:

@@ -27,12 +27,11 @@ from quorate.core.settings import (
 )
 from quorate.core.user_modules import forget_changed
 from quorate.runs.recipe import builders, regression_recipe, sizes
-from quorate.runs.recipe._definition import _FIELDS, _declares_evaluation, _declares_regression
-from quorate.runs.recipe._definition import SETTINGS as SETTINGS
-from quorate.runs.recipe._definition import Recipe as Recipe
-from quorate.runs.recipe._definition import Seed as Seed
-from quorate.runs.recipe._run_parts import Consequence
-from quorate.runs.recipe._used_settings import find_default_tables
+from quorate.runs.recipe.definition import _FIELDS, _declares_evaluation, _declares_regression
+from quorate.runs.recipe.definition import SETTINGS as SETTINGS
+from quorate.runs.recipe.definition import Recipe as Recipe
+from quorate.runs.recipe.definition import Seed as Seed
+from quorate.runs.recipe.run_parts import Consequence
 from quorate.runs.recipe.schema import (
     _ANNOTATIONS,
     DEFAULTS,
@@ -43,6 +42,7 @@ from quorate.runs.recipe.schema import (
     fill_defaults,
     refuse_misplaced,
 )
+from quorate.runs.recipe.used_settings import find_default_tables
 
 _EVALUATIONS = 50  # of a federation's model, by default
 
@@ -144,15 +144,15 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     if is_regression:
         whole = regression_recipe.add_defaults(whole, folder)
         if "plan" in whole or "plan" in whole["task"]:
-            from quorate.runs.recipe._plans import apply_plan
+            from quorate.runs.recipe.plans import apply_plan
 
             whole = apply_plan(whole, folder)
     else:
         regression_recipe._refuse_in_other_programs(whole, folder, is_evaluation)
     if is_evaluation:
-        from quorate.runs.recipe import _evaluation_recipe
+        from quorate.runs.recipe import evaluation_recipe
 
-        whole = _evaluation_recipe.add_defaults(whole, folder)
+        whole = evaluation_recipe.add_defaults(whole, folder)
     tables = _read_component_tables(whole)
     program = registry.find("program", tables["program"].get("name"), folder)
     epochs = None
@@ -294,14 +294,14 @@ def check(recipe: Recipe) -> None:
             f'batching = "exact" in [simulator], or {instead}',
         )
     if "plan" in recipe.tables["task"]:
-        from quorate.runs.recipe._plans import require_known_settings
+        from quorate.runs.recipe.plans import require_known_settings
 
         require_known_settings(recipe)
     _try_components(recipe)
     if not plan.collective:
         builders.require_collective_communication(recipe.exchange, recipe.tables["program"]["name"])
     if recipe.study != StudySettings():
-        from quorate.runs.validation._settings import check_settings
+        from quorate.runs.recipe.study_settings import check_settings
 
         check_settings(recipe)
 

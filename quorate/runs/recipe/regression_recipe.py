@@ -13,7 +13,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.runs.recipe.schema import fill_defaults
 from quorate.tasks import Data
-from quorate.tasks._properties import find_properties
+from quorate.tasks.common.properties import find_properties
 from quorate.tasks.partitions import Partition
 
 _OF_REGRESSION = {
@@ -45,7 +45,7 @@ def add_defaults(whole: Mapping[str, Any], folder: Path | None = None) -> dict[s
     Raises:
         RecipeError: If the task is no table.
     """
-    from quorate.runs.recipe._study_columns import add_columns
+    from quorate.runs.recipe.study_columns import add_columns
 
     task = whole.get("task")
     if not isinstance(task, Mapping) or not find_properties(task.get("name"), folder).reads_table:
@@ -109,7 +109,7 @@ def divide_into_sites(natural: Partition, owner: str, data: Data, size: int, ran
         RecipeError: If the numbers of sites and owners differ, or a row has no owner.
     """
     if owner and data.key is not None and (unowned := int((data.key == 0).sum())):
-        from quorate.tasks.columns.settings import toml_key  # imports polars
+        from quorate.tasks.data_gate.column_settings import toml_key  # imports polars
 
         raise RecipeError(
             f"`{owner}` is missing in {unowned:,} rows, which belong to no site",

@@ -11,7 +11,7 @@ from quorate.core import limits
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.tasks import TaskProperties
-from quorate.tasks._properties import find_properties
+from quorate.tasks.common.properties import find_properties
 from quorate.training.model_size import require_room
 
 _OF_SETTINGS = {

@@ -16,8 +16,8 @@ from markupsafe import Markup
 from plotly.offline import get_plotlyjs
 
 from quorate.core import units
-from quorate.core._own_inputs import protect_inputs, require_no_input
 from quorate.core.errors import QuorateError
+from quorate.core.own_inputs import protect_inputs, require_no_input
 from quorate.runs.report import additions, diagnosis, energy
 from quorate.runs.report.figures import Picture, curves, pictures
 from quorate.runs.report.markup import Styled, macros, render

@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from quorate.core._run_facts import is_simulated
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.jsonl import read_records
+from quorate.core.run_facts import is_simulated
 from quorate.runs.report.methods import RunIdentity, name_runs
 
 Floats = NDArray[np.float64]

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorate.core import units
-from quorate.core._own_inputs import protect_inputs
 from quorate.core.errors import RecipeError
+from quorate.core.own_inputs import protect_inputs
 from quorate.core.terminal import escape_line
 from quorate.runs.report.page import write_text_file
 from quorate.runs.report.run_record import RunRecord, load, unique_run_names

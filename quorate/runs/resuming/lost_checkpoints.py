@@ -10,13 +10,13 @@ from collections.abc import Collection
 from pathlib import Path
 
 from quorate.core import checkpoint, state_names
-from quorate.core._program_traits import get_traits
 from quorate.core.errors import RunError
 from quorate.core.files import quote_path
 from quorate.core.log import print_event
+from quorate.core.program_traits import get_traits
 from quorate.core.torchrun import ON_CLUSTER, under_torchrun
 from quorate.engines.trace import reassign_trace_state
-from quorate.runs._lost_servers import select_spared, write_empty_checkpoint
+from quorate.runs.lost_servers import select_spared, write_empty_checkpoint
 from quorate.runs.recipe.recipe import Recipe
 
 

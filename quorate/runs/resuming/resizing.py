@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from quorate.core import checkpoint, state_names
-from quorate.core._run_facts import is_simulated
 from quorate.core.errors import RunError
+from quorate.core.run_facts import is_simulated
 from quorate.core.trees import Tree, branch, leaves
 from quorate.engines.trace import resize_trace_state
 from quorate.runs import run_folder, workloads

@@ -11,8 +11,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from quorate.training._saved_state import SavedAttributes
 from quorate.training.gradient import Objective, TaskError
+from quorate.training.saved_state import SavedAttributes
 
 
 class UntrainedOriginal(TaskError):

@@ -20,11 +20,11 @@ from quorate.runs.self_check import hidden_state
 from quorate.runs.self_check.isolation import IndependentSamples
 from quorate.runs.self_check.steps import PlainStep, project
 from quorate.tasks import Data
-from quorate.training._trial_pass import isolate
 from quorate.training.frozen_state import UndoneWrites
 from quorate.training.gradient import Batch, Objective, TaskError, require_finite
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
+from quorate.training.trial_pass import isolate
 
 _DECAY = 1 / 16
 """The fraction by which weight decay shrinks a parameter in the step."""

@@ -14,8 +14,8 @@ from typing import Any
 
 from quorate.core.version import VERSION
 from quorate.runs.trackers import Status, TrackedRun, Tracker
-from quorate.runs.trackers._names import Names
 from quorate.runs.trackers.follower import takes_open_run
+from quorate.runs.trackers.names import Names
 
 _MAX_NAME = 240  # MLflow allows 250 characters, and a number may be appended
 _MAX_VALUE = 6000

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from quorate.runs.trackers import Status, TrackedRun, Tracker
-from quorate.runs.trackers._names import Names
 from quorate.runs.trackers.follower import takes_open_run
+from quorate.runs.trackers.names import Names
 
 _EXIT_CODES = {"finished": 0, "failed": 1, "killed": 255}  # W&B itself reports 255 after Ctrl-C
 _UPLOAD_SECONDS = 25.0  # without a limit, W&B keeps the process from ending while its server is down

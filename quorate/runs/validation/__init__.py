@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from quorate.core.errors import RecipeError
-from quorate.runs.validation._requests import has_study as has_study
-from quorate.runs.validation._requests import trains_folds as trains_folds
+from quorate.runs.recipe.study_requests import has_study as has_study
+from quorate.runs.recipe.study_requests import trains_folds as trains_folds
 
 if TYPE_CHECKING:
     from quorate.runs.recipe.recipe import Recipe

@@ -14,14 +14,14 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.federated.folds import Fold, FoldRows, list_designs
 from quorate.federated.statistics.records import find_schema
+from quorate.runs.recipe.owners import MAX_SITES, count_owners, count_workers, divide_by_owner, remove_fold
 from quorate.runs.recipe.recipe import Recipe, check
-from quorate.runs.validation._requests import trains_folds
-from quorate.runs.validation._settings import check_settings
-from quorate.runs.validation._settings import find_lack_of_sites as find_lack_of_sites
-from quorate.runs.validation.owners import MAX_SITES, count_owners, count_workers, divide_by_owner, remove_fold
+from quorate.runs.recipe.study_requests import trains_folds
+from quorate.runs.recipe.study_settings import check_settings
+from quorate.runs.recipe.study_settings import find_lack_of_sites as find_lack_of_sites
 from quorate.tasks.data import CompactData, Data
-from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.samples import Samples
+from quorate.tasks.data.token_rows import TokenRows
 from quorate.training.training import Training
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from typing import Any
 
 from quorate.core.trees import Tree, branch
 from quorate.engines import NullRecorder
-from quorate.programs._auto.timings import Timings
-from quorate.programs._auto.ways import CHOICE, SCATTERED, Way
+from quorate.programs.auto_choice.timings import Timings
+from quorate.programs.auto_choice.ways import CHOICE, SCATTERED, Way
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.recipe_tables import cluster_table, codec_tables, minimal_tables, with_program
 from quorate.runs.recipe.slow_machines import cluster_without

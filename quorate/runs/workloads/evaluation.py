@@ -12,8 +12,8 @@ import torch
 from quorate.core.errors import RecipeError
 from quorate.core.terminal import escape_controls
 from quorate.engines.trace import Trace
-from quorate.federated._fixed_regression import build_scheme
 from quorate.federated.client import make_client
+from quorate.federated.fixed_regression import build_scheme
 from quorate.runs.federation.checks import description
 from quorate.runs.progress import Write, write_line
 from quorate.runs.recipe.recipe import Recipe

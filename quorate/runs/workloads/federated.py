@@ -15,14 +15,14 @@ from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
 from quorate.engines import Recorder
-from quorate.federated._failures import describe_errors
 from quorate.federated.client import make_client
+from quorate.federated.failures import describe_errors
 from quorate.runs.federation import live_table
 from quorate.runs.federation.checks import description
-from quorate.runs.federation.checks._overview import describe_start, lead_with_overview
-from quorate.runs.federation.checks._zero_rate import check_zero_rate
+from quorate.runs.federation.checks.overview import describe_start, lead_with_overview
 from quorate.runs.federation.checks.privacy_scope import check_private_training, scope_of_result
 from quorate.runs.federation.checks.stopping_measure import require_client_measure
+from quorate.runs.federation.checks.zero_rate import check_zero_rate
 from quorate.runs.federation.encryption_library import identify_library, require_library
 from quorate.runs.progress import Write, err_console, write_line
 from quorate.runs.recipe.readers import readers

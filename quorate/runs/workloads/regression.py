@@ -15,25 +15,25 @@ from quorate.federated.client import make_client
 from quorate.federated.statistics.catalog import build_statistics, check_units
 from quorate.runs.federation.checks import description
 from quorate.runs.federation.regression_results import _word_checks, describe_random_sites
-from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.progress import Write, write_line
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
+from quorate.runs.validation.site_names import name_local_sites
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.federated import Federated
 from quorate.statistics import cohort
-from quorate.statistics._disclosure.screening.plan_tests import build_scope
-from quorate.statistics._screening.plans import warn_of_subgroup
+from quorate.statistics.disclosure.screening.plan_tests import build_scope
 from quorate.statistics.evaluation.text import _describe_briefly
 from quorate.statistics.evaluation.text import describe as describe_validation
-from quorate.statistics.regression.design import Design, build_design
+from quorate.statistics.inputs.design import Design, build_design
 from quorate.statistics.regression.plan import list_models, read_settings
 from quorate.statistics.regression.summary import describe_model, describe_predictions
 from quorate.statistics.regression.text import _format_table, describe
 from quorate.statistics.results import read_study
+from quorate.statistics.screening.plans import warn_of_subgroup
 from quorate.tasks import Task
-from quorate.tasks._disclosure.language import list_unsafe_terms
-from quorate.tasks.columns._notes import drop_counts
+from quorate.tasks.columns.notes import drop_counts
+from quorate.tasks.disclosure.language import list_unsafe_terms
 from quorate.tasks.tabular.regression_task import adapt_task
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training

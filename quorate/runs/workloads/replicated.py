@@ -89,7 +89,7 @@ class Replicated(Workload):
         return step_forecast.forecast_stepwise_run(recipe, size, training)
 
     def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> MemoryForecast | None:
-        from quorate.runs.memory.forecast import forecast_loaded
+        from quorate.runs.peak_memory.forecast import forecast_loaded
 
         return forecast_loaded(recipe, size, training)
 

@@ -20,7 +20,7 @@ from quorate.runs.workloads.replicated import Replicated
 from quorate.tasks import Data, Task
 from quorate.tasks.data import SKIP
 from quorate.tasks.embeddings import Rows
-from quorate.tasks.embeddings._trained import TrainedTable
+from quorate.tasks.embeddings.trained import TrainedTable
 from quorate.training.dense_table import count_row_bytes
 from quorate.training.embedding_training import SparseTraining, look_up_rows
 from quorate.training.prepared import PreparedTask

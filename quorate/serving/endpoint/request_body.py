@@ -17,7 +17,7 @@ from safetensors.torch import load
 from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.runs._model.raw_inputs import is_image
+from quorate.runs.model.raw_inputs import is_image
 
 _EXAMPLE = '{"x": [[0.5, 1.0, ...], ...]}, one list for each sample'
 _HEADER = 10_000  # bytes of the description of an array in .npy, at most

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
-from quorate.core._precision import HALF_DTYPES, use_precision
+from quorate.core.precision import HALF_DTYPES, use_precision
 from quorate.runs import final_model, run_folder
 from quorate.runs.final_model import Final
 from quorate.serving.endpoint.cut import resolve_cut

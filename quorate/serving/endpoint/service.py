@@ -13,14 +13,14 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.runs import final_model, run_folder
-from quorate.runs._model import predictor
-from quorate.runs._model.raw_inputs import EXAMPLE
 from quorate.runs.final_model import Final
+from quorate.runs.model import predictor
+from quorate.runs.model.raw_inputs import EXAMPLE
 from quorate.serving.tiers.answer import Answer, format_places
 from quorate.serving.tiers.batching import Batcher, BatchSettings, Busy
 from quorate.serving.tiers.latencies import Latencies
 from quorate.tasks import Data
-from quorate.tasks._properties import find_run_properties
+from quorate.tasks.common.properties import find_run_properties
 
 _SECONDS = 60.0  # for an answer, at most
 

@@ -20,8 +20,8 @@ from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Held
 
 if TYPE_CHECKING:
-    from quorate.serving.endpoint.start import Asked
     from quorate.serving.generation.chain import Stage  # beside modules that need gRPC
+    from quorate.serving.start import Asked
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from safetensors import SafetensorError, safe_open
 from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.core.files import quote_path
 from quorate.runs import final_model, run_folder
-from quorate.tasks._properties import find_run_properties
+from quorate.tasks.common.properties import find_run_properties
 from quorate.tasks.language.model import LanguageModel
 from quorate.tasks.language.rows import Held
 

@@ -16,10 +16,10 @@ from torch import Tensor, nn
 
 from quorate.core.tiers import Tier
 from quorate.runs.final_model import Final
-from quorate.training._trial_pass import Rollback
 from quorate.training.gradient import apply
 from quorate.training.splitting.activations import Activations, map_activations
 from quorate.training.splitting.inference_units import InferenceUnits
+from quorate.training.trial_pass import Rollback
 
 _REPEATS = 5  # of which the shortest counts
 

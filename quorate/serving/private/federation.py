@@ -18,9 +18,9 @@ from secrets import token_hex
 import torch
 from torch import Tensor
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RunError
 from quorate.core.files import quote_path
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.settings import FederationSettings, RecordSettings
 from quorate.engines import NullRecorder
 from quorate.engines.grpc.connection import ClientRejected

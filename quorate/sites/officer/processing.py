@@ -13,10 +13,10 @@ from quorate.core.errors import QuorateError
 from quorate.core.files import parse_toml
 from quorate.core.jsonl import read_lines
 from quorate.core.settings import PrivacySettings, validate_settings
-from quorate.runs.report._officer_page import parse_timestamp as parse_timestamp
-from quorate.sites.site.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SECURE_AGGREGATION, SERVER_NOISE
-from quorate.sites.site.site import MASKS, STATISTICS, Site, Training
-from quorate.sites.site.violations import runs_code
+from quorate.runs.report.officer_page import parse_timestamp as parse_timestamp
+from quorate.sites.disclosure.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SECURE_AGGREGATION, SERVER_NOISE
+from quorate.sites.disclosure.violations import runs_code
+from quorate.sites.home.site import MASKS, STATISTICS, Site, Training
 
 AUDIT = "audit"
 """Subfolder of a run folder in which `quorate audit` stores its results for the report."""
@@ -60,7 +60,7 @@ class Processing:
 
     Args:
         home: the site's home folder.
-        messages: the messages that the site has sent for this training run; see `quorate.sites.site.site`.
+        messages: the messages that the site has sent for this training run; see `quorate.sites.home.site`.
     """
 
     home: Path
@@ -158,7 +158,7 @@ class Processing:
         return all("protection" in each for each in self.messages)
 
     def count_protected(self, protection: str) -> int:
-        """Return the number of updates that had a protection; see `quorate.sites.site.exit_gate`."""
+        """Return the number of updates that had a protection; see `quorate.sites.disclosure.exit_gate`."""
         return sum(protection in each.get("protection", ()) for each in self.updates)
 
     @property

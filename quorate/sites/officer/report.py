@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from quorate.core.terminal import escape_line
-from quorate.runs.report._officer_page import require_html
+from quorate.runs.report.officer_page import require_html
 from quorate.runs.report.page import write_text_file
 from quorate.runs.report.table_file import as_text
 from quorate.sites.officer.processing import Processing, is_sent_in_year, list_processings

@@ -10,15 +10,15 @@ from typing import Any
 
 from quorate.core import units
 from quorate.core.errors import QuorateError
-from quorate.runs.report import _officer_page as page
-from quorate.runs.report._officer_page import Cell
+from quorate.runs.report import officer_page as page
+from quorate.runs.report.officer_page import Cell
+from quorate.sites.disclosure.exit_gate import ENCRYPTED_ROWS
+from quorate.sites.home import rules as rule_files
+from quorate.sites.home.account import Entry, compute_spent
+from quorate.sites.home.promise import describe_promise
+from quorate.sites.home.rules import Rules
+from quorate.sites.home.site import MASKS, STATISTICS, Site
 from quorate.sites.officer.processing import Processing, total_bytes, unrecorded_runs
-from quorate.sites.site import rules as rule_files
-from quorate.sites.site._promise import describe_promise
-from quorate.sites.site.account import Entry, compute_spent
-from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import MASKS, STATISTICS, Site
 
 _SAID = {
     "organisation": "Responsible organisation (controller)",

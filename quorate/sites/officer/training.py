@@ -9,16 +9,16 @@ from markupsafe import Markup
 from quorate.core import units
 from quorate.core.files import quote_path
 from quorate.runs.federation.checks.expected_privacy import strength
-from quorate.runs.report import _officer_page as page
-from quorate.runs.report._officer_page import number
-from quorate.sites.officer._exposure import describe_uncovered
+from quorate.runs.report import officer_page as page
+from quorate.runs.report.officer_page import number
+from quorate.sites.disclosure.exit_gate import DERIVABLE, OPENED, OWN_NOISE, SECURE_AGGREGATION, SERVER_NOISE
+from quorate.sites.home.costs import server_adds_noise
+from quorate.sites.home.promise import PROMISE, WITH_BUDGET
+from quorate.sites.home.request import read_request
+from quorate.sites.officer.exposure import describe_uncovered
 from quorate.sites.officer.processing import AUDIT, Processing
 from quorate.sites.officer.site_sections import Subject, describe_message_kind, render_message_summary, who_refused
-from quorate.sites.site._promise import PROMISE, WITH_BUDGET
-from quorate.sites.site._request import read_request
-from quorate.sites.site.costs import server_adds_noise
-from quorate.sites.site.exit_gate import DERIVABLE, OPENED, OWN_NOISE, SECURE_AGGREGATION, SERVER_NOISE
-from quorate.tasks._properties import find_properties
+from quorate.tasks.common.properties import find_properties
 
 _PARTIES = {"server": "The server", "network": "Whoever watches the network", "other clients": "The other sites"}
 _ROWS_SENT = (

@@ -8,13 +8,13 @@ from pathlib import Path
 
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.files import file_sha256, quote_path
-from quorate.runs.report import _officer_page as page
-from quorate.runs.report._officer_page import number
+from quorate.runs.report import officer_page as page
+from quorate.runs.report.officer_page import number
 from quorate.runs.report.page import write_text_file
-from quorate.sites.officer._exposure import describe_epsilon
+from quorate.sites.home.site import Site
+from quorate.sites.officer.exposure import describe_epsilon
 from quorate.sites.officer.processing import Processing, list_processings
 from quorate.sites.officer.site_sections import Subject, load_subject
-from quorate.sites.site.site import Site
 
 _SHOWN = 20  # rows of a file that are named
 _UNRECORDED = "Trainings of which only a folder is known may have used the data, too. Step 3 holds for these folders:"

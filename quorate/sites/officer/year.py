@@ -8,12 +8,12 @@ from datetime import datetime
 
 from quorate.core import units
 from quorate.core.files import quote_path
-from quorate.runs.report import _officer_page as page
-from quorate.runs.report._officer_page import Cell, number
-from quorate.sites.officer._exposure import describe_epsilon, describe_readable
+from quorate.runs.report import officer_page as page
+from quorate.runs.report.officer_page import Cell, number
+from quorate.sites.disclosure.exit_gate import ENCRYPTED_ROWS
+from quorate.sites.officer.exposure import describe_epsilon, describe_readable
 from quorate.sites.officer.processing import Processing, is_sent_in_year, parse_timestamp, total_bytes
 from quorate.sites.officer.site_sections import Subject, render_message_summary, who_refused
-from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
 
 _UNRECORDED = (
     "This site has also taken part in trainings that are not recorded here, for example by the command quorate"

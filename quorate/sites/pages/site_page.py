@@ -16,18 +16,18 @@ from quorate.core.log import Problem
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.client import COUNTS
-from quorate.sites._disclosure.requests.refusals import appears_to_wait
+from quorate.sites.disclosure.exit_gate import ENCRYPTED_ROWS
+from quorate.sites.disclosure.refusals import appears_to_wait
+from quorate.sites.home import rules as rule_files
+from quorate.sites.home.promise import describe_promise
+from quorate.sites.home.request import read_request
+from quorate.sites.home.rules import Rules
+from quorate.sites.home.rules_in_words import sentences
+from quorate.sites.home.site import HAS_SENT, MASKS, STATISTICS, Site, Training
 from quorate.sites.pages import markup
 from quorate.sites.pages.alerts import expiry, is_recent, recent_problems
 from quorate.sites.pages.followed import Events, Followed
 from quorate.sites.pages.server import Page, require_field
-from quorate.sites.site import rules as rule_files
-from quorate.sites.site._promise import describe_promise
-from quorate.sites.site._request import read_request
-from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.rules_in_words import sentences
-from quorate.sites.site.site import HAS_SENT, MASKS, STATISTICS, Site, Training
 
 _TRAININGS, _REPLIES, _EVENTS = 50, 50, 15  # that are shown
 _NEARLY = 0.9  # of a limit of epsilon

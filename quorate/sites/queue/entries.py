@@ -30,11 +30,11 @@ import tomli_w
 from pydantic import BaseModel, ConfigDict
 
 from quorate.core import locks
-from quorate.core._pinned_weights import pin_weights
 from quorate.core.errors import DataError, QuorateWarning, RecipeError, RunError, suggestion
 from quorate.core.files import parse_toml, quote_path, read_bounded, read_text, to_json, write_atomically
 from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
+from quorate.core.pinned_weights import pin_weights
 
 T = TypeVar("T")
 State = Literal["waiting", "running", "finished", "failed", "cancelled"]
@@ -408,6 +408,6 @@ def _make_self_contained(path: Path, folder: Path) -> str:
         text = tomli_w.dumps(whole)
     if not isinstance(whole.get("plan"), str):
         return text
-    from quorate.runs.recipe._plans import load_plan  # imports torch
+    from quorate.runs.recipe.plans import load_plan  # imports torch
 
     return tomli_w.dumps(whole | {"plan": load_plan(whole["plan"], path.parent).to_table()})

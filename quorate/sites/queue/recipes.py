@@ -10,9 +10,9 @@ from typing import Any
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.files import parse_toml
-from quorate.runs._model.continuing import inherit_settings
 from quorate.runs.federation.common_task import is_settled, make_counting_recipe
 from quorate.runs.federation.handshake import require_federated
+from quorate.runs.model.continuing import inherit_settings
 from quorate.runs.recipe import recipe as recipes
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.queue.entries import _pin_task_weights, read_recipe

@@ -26,7 +26,7 @@ from quorate.network import background
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
-from quorate.runs.federation._changed_rows import record_changed_rows
+from quorate.runs.federation.changed_rows import record_changed_rows
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import Ports, listening_log
 from quorate.runs.federation.server import serve_with_control_port

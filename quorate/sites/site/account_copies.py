@@ -21,9 +21,9 @@ from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.network import background
 from quorate.network.identity.credentials import ClientIdentity
+from quorate.sites.home.account import Account, locate_copy, merge, parse, serialize
+from quorate.sites.home.site import Site
 from quorate.sites.protocol import LONGEST_DEPOSIT, Notice, Report, digest_deposit
-from quorate.sites.site.account import Account, locate_copy, merge, parse, serialize
-from quorate.sites.site.site import Site
 
 _NAME = "the privacy account"
 _NONCE = 12  # bytes

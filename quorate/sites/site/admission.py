@@ -19,29 +19,29 @@ from quorate.federated.client import Client, make_client
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.federation.handshake import load_federated_training
-from quorate.runs.recipe._plans import find_plan
+from quorate.runs.recipe.plans import find_plan
 from quorate.runs.recipe.readers import MEASURES, readers
 from quorate.runs.recipe.recipe import Recipe, resolve
-from quorate.sites._disclosure.overlaps.guard import Held, OverlapGuard
-from quorate.sites._disclosure.requests.column_uses import find_use_violations, limit_selection, list_used_columns
-from quorate.sites._disclosure.requests.questions import require_same_person, review_request
-from quorate.sites._disclosure.requests.refusals import FIXED_TEXT, conceal, refuse_selection
-from quorate.sites.site import violations
-from quorate.sites.site._planned_messages import describe_request
-from quorate.sites.site.account import compute_spent
-from quorate.sites.site.limits import Forecast
-from quorate.sites.site.place import Place
-from quorate.sites.site.redaction import redact
-from quorate.sites.site.rules import RuleBroken, Rules
-from quorate.sites.site.site import Spent, Training
-from quorate.sites.site.study_rules import require_allowed
-from quorate.sites.site.usage import Usage, measure_rows, measure_usage
+from quorate.sites.disclosure import violations
+from quorate.sites.disclosure.overlaps.guard import Held, OverlapGuard
+from quorate.sites.disclosure.redaction import redact
+from quorate.sites.disclosure.refusals import FIXED_TEXT, conceal, refuse_selection
+from quorate.sites.disclosure.requests.column_uses import find_use_violations, limit_selection, list_used_columns
+from quorate.sites.disclosure.requests.questions import require_same_person, review_request
+from quorate.sites.disclosure.study_rules import require_allowed
+from quorate.sites.home.account import compute_spent
+from quorate.sites.home.limits import Forecast
+from quorate.sites.home.place import Place
+from quorate.sites.home.rules import RuleBroken, Rules
+from quorate.sites.home.site import Spent, Training
+from quorate.sites.home.usage import Usage, measure_rows, measure_usage
+from quorate.sites.site.planned_messages import describe_request
 from quorate.tasks.columns.counting import own_columns
+from quorate.tasks.columns.guard import guard_data
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.data import readable
 from quorate.tasks.data_gate import DataGate, DataRefused, DataRules, list_pretrained_models
-from quorate.tasks.data_gate._uses import require_no_key
-from quorate.tasks.data_gate.guard import guard_data
+from quorate.tasks.data_gate.uses import require_no_key
 
 LONGEST_REASON = 2000
 """Maximum length of a reason that is stored and sent, in characters."""

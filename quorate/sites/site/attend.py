@@ -22,18 +22,19 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.home import private_home
-from quorate.sites._disclosure.requests.refusals import FIXED_TEXT, appears_to_wait
+from quorate.sites.disclosure import violations
+from quorate.sites.disclosure.refusals import FIXED_TEXT, appears_to_wait
+from quorate.sites.home import rules as rule_files
+from quorate.sites.home.promise import describe_promise
+from quorate.sites.home.request import format_approval
+from quorate.sites.home.rules import DELTA, Rules
+from quorate.sites.home.site import Setup, Site, Training, now
 from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report, _Unreachable
-from quorate.sites.site import rules as rule_files
-from quorate.sites.site import violations, work
-from quorate.sites.site._promise import describe_promise
-from quorate.sites.site._remedies import add_remedy
-from quorate.sites.site._request import format_approval
-from quorate.sites.site._request_text import announce_request
+from quorate.sites.site import work
 from quorate.sites.site.account_copies import AccountCopies
 from quorate.sites.site.processes import Processes
-from quorate.sites.site.rules import DELTA, Rules
-from quorate.sites.site.site import Setup, Site, Training, now
+from quorate.sites.site.remedies import add_remedy
+from quorate.sites.site.request_text import announce_request
 from quorate.sites.site.work import Place
 
 _PAUSE, _LONGEST = 0.2, 30.0  # seconds before the next attempt to reach the server; they double

@@ -23,18 +23,18 @@ from quorate.runs.federation.client import run_client
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.federation.home import private_home
 from quorate.runs.recipe.recipe import Recipe
-from quorate.sites._disclosure.overlaps.guard import OverlapGuard
-from quorate.sites._disclosure.requests.plan_approvals import read_approval
+from quorate.sites.disclosure import violations
+from quorate.sites.disclosure.exit_gate import SiteGate
+from quorate.sites.disclosure.overlaps.guard import OverlapGuard
+from quorate.sites.home.account import Account
+from quorate.sites.home.place import Place as Place
+from quorate.sites.home.plan_approvals import read_approval
+from quorate.sites.home.request import describe_features
+from quorate.sites.home.rules import Rules
+from quorate.sites.home.site import MASKS, STATISTICS, Site, Training, now
+from quorate.sites.home.usage import Usage
 from quorate.sites.officer import report as officer_report
-from quorate.sites.site import violations
-from quorate.sites.site._request import describe_features
-from quorate.sites.site.account import Account
 from quorate.sites.site.admission import LONGEST_REASON, Attempt, check_data, record_data
-from quorate.sites.site.exit_gate import SiteGate
-from quorate.sites.site.place import Place as Place
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import MASKS, STATISTICS, Site, Training, now
-from quorate.sites.site.usage import Usage
 from quorate.tasks.data_gate import DataGate
 
 if TYPE_CHECKING:

@@ -12,17 +12,17 @@ from __future__ import annotations
 import numpy as np
 
 from quorate.statistics import Answers, Arrays, Procedure, Statistic
-from quorate.statistics._disclosure.answers.metric_reports import find_strictest_limits, lacks_approval, read_group_size
-from quorate.statistics.evaluation._grouped_rows import label_grouped_rows
+from quorate.statistics.disclosure.answers.metric_reports import find_strictest_limits, lacks_approval, read_group_size
 from quorate.statistics.evaluation.binary import BinaryMeasures, Ranks, evaluate_binary
 from quorate.statistics.evaluation.classes import ClassMeasures, evaluate_classes
 from quorate.statistics.evaluation.concordance import Concordance, evaluate_concordance
 from quorate.statistics.evaluation.findings import _NEEDS_APPROVAL, Findings
 from quorate.statistics.evaluation.gain import PairedDifference, evaluate_gains
+from quorate.statistics.evaluation.grouped_rows import label_grouped_rows
 from quorate.statistics.evaluation.methods import Design, summarize
 from quorate.statistics.evaluation.numbers import NumberMeasures, Spread, evaluate_numbers
-from quorate.statistics.evaluation.predictions import Outcome, Predictor, Source, infer_outcome
 from quorate.statistics.evaluation.statistic import Screening, _decline_sums
+from quorate.statistics.inputs.predictions import Outcome, Predictor, Source, infer_outcome
 from quorate.statistics.results import Performance, Validation
 from quorate.tasks.records import Schema
 

@@ -12,8 +12,8 @@ from collections.abc import Collection, Mapping
 
 import numpy as np
 
-from quorate.statistics._disclosure.answers import metric_reports
-from quorate.statistics._disclosure.answers.metric_reports import EVENTS, Report
+from quorate.statistics.disclosure.answers import metric_reports
+from quorate.statistics.disclosure.answers.metric_reports import EVENTS, Report
 from quorate.statistics.evaluation.findings import SUBJECTS
 from quorate.statistics.results import Cohort, CohortRow, Estimate, Performance, Study, Validation
 from quorate.statistics.suppression import CellRule

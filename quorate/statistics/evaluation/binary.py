@@ -13,8 +13,8 @@ from typing import ClassVar
 import numpy as np
 
 from quorate.statistics import Answers, Arrays, Contribution, Procedure, Shapes
-from quorate.statistics._disclosure.answers import metric_reports
-from quorate.statistics._disclosure.answers.predictions import Evaluated
+from quorate.statistics.disclosure.answers import metric_reports
+from quorate.statistics.disclosure.answers.predictions import Evaluated
 from quorate.statistics.evaluation import curves
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.histogram import (
@@ -29,7 +29,6 @@ from quorate.statistics.evaluation.histogram import (
     sum_bins,
 )
 from quorate.statistics.evaluation.intervals import Moments, sum_by_person
-from quorate.statistics.evaluation.predictions import Rows
 from quorate.statistics.evaluation.slope import (
     MAX_LOGIT,
     Line,
@@ -40,6 +39,7 @@ from quorate.statistics.evaluation.slope import (
     sum_derivatives,
 )
 from quorate.statistics.evaluation.statistic import EvaluationStatistic, pad
+from quorate.statistics.inputs.predictions import Rows
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats
 

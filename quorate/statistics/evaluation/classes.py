@@ -7,12 +7,12 @@ from typing import ClassVar
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes
-from quorate.statistics._disclosure.answers import metric_reports
-from quorate.statistics._disclosure.answers.predictions import Evaluated
+from quorate.statistics.disclosure.answers import metric_reports
+from quorate.statistics.disclosure.answers.predictions import Evaluated
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.intervals import Moments, transform
-from quorate.statistics.evaluation.predictions import Rows
 from quorate.statistics.evaluation.statistic import EvaluationStatistic, Screening
+from quorate.statistics.inputs.predictions import Rows
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats
 

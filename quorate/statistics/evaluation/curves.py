@@ -8,7 +8,7 @@ from itertools import pairwise
 import numpy as np
 
 from quorate.statistics import Disclosure
-from quorate.statistics._disclosure.answers.metric_reports import is_small
+from quorate.statistics.disclosure.answers.metric_reports import is_small
 from quorate.statistics.evaluation.histogram import Histogram, find_bins
 from quorate.statistics.evaluation.intervals import Moments, transform
 from quorate.statistics.results import CalibrationBin

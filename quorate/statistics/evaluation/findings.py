@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from quorate.statistics import Answers, Disclosure
-from quorate.statistics._disclosure.answers import metric_reports
-from quorate.statistics._disclosure.answers.metric_reports import (
+from quorate.statistics.disclosure.answers import metric_reports
+from quorate.statistics.disclosure.answers.metric_reports import (
     CELLS,
     ERRORS,
     EVENTS,

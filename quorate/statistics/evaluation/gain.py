@@ -13,15 +13,15 @@ from typing import ClassVar
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes
-from quorate.statistics._disclosure.answers import metric_reports
-from quorate.statistics._disclosure.answers.predictions import ComparisonView, Evaluated
+from quorate.statistics.disclosure.answers import metric_reports
+from quorate.statistics.disclosure.answers.predictions import ComparisonView, Evaluated
 from quorate.statistics.evaluation.classes import compute_brier_scores
 from quorate.statistics.evaluation.concordance import count_pairs
 from quorate.statistics.evaluation.findings import _UNAPPROVED
 from quorate.statistics.evaluation.histogram import rank_rows
 from quorate.statistics.evaluation.intervals import Moments, make_interval, sum_by_person
-from quorate.statistics.evaluation.predictions import Outcome, Predictor, Rows
 from quorate.statistics.evaluation.statistic import EvaluationStatistic
+from quorate.statistics.inputs.predictions import Outcome, Predictor, Rows
 from quorate.statistics.results import Estimate, Gain, Validation
 
 MEASURES: dict[Outcome, str] = {

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy import special
 
-from quorate.core._auc import compute_binned_auc
+from quorate.core.auc import compute_binned_auc
 from quorate.statistics.evaluation.intervals import make_interval, make_wilson_interval
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats, Integers

@@ -9,7 +9,7 @@ from scipy import special
 
 from quorate.statistics.evaluation.findings import Findings
 from quorate.statistics.evaluation.histogram import TOLERANCE
-from quorate.statistics.evaluation.predictions import Outcome
+from quorate.statistics.inputs.predictions import Outcome
 from quorate.statistics.results import Estimate, Performance, Validation
 
 Design: TypeAlias = Literal["apparent", "held_out", "cross_validation", "leave_one_site_out", "external", "overlapping"]

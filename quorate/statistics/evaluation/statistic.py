@@ -8,13 +8,13 @@ from typing import ClassVar
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Query, Shapes
-from quorate.statistics._disclosure.answers import metric_reports
-from quorate.statistics._disclosure.answers.gate import GatedStatistic, View
-from quorate.statistics._disclosure.answers.predictions import (
+from quorate.statistics.disclosure.answers import metric_reports
+from quorate.statistics.disclosure.answers.gate import GatedStatistic, View
+from quorate.statistics.disclosure.answers.predictions import (
     Evaluated,
     PredictionsView,
 )
-from quorate.statistics.evaluation.predictions import Rows, Source
+from quorate.statistics.inputs.predictions import Rows, Source
 from quorate.tasks.records import Floats
 
 _PREFIX = "evaluation_"  # keeps the arguments of an evaluation apart from those of its predictor

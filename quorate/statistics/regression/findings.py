@@ -6,13 +6,13 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from quorate.statistics._advice import name_model_terms, name_person
-from quorate.statistics.regression._withholding import list_withheld_terms
-from quorate.statistics.regression.design import MAX_ROUNDS, Design
+from quorate.statistics.advice import name_model_terms, name_person
+from quorate.statistics.inputs.design import MAX_ROUNDS, Design
 from quorate.statistics.regression.fit import Fit, describe_missing, format_count, is_one_sided
 from quorate.statistics.regression.inference import Inference, _format_lower_bound, _is_overdispersed
 from quorate.statistics.regression.labels import Labels, list_names
 from quorate.statistics.regression.problem import count_levels
+from quorate.statistics.regression.withholding import list_withheld_terms
 from quorate.tasks.columns.encoding import MOST_CATEGORIES
 
 _ROWS_PER_TERM = 10  # Peduzzi et al., Journal of Clinical Epidemiology 49(12), 1996

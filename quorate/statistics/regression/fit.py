@@ -9,14 +9,14 @@ import numpy as np
 
 from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic
-from quorate.statistics._advice import name_model_terms, name_screened_terms, name_setting
+from quorate.statistics.advice import name_model_terms, name_screened_terms, name_setting
+from quorate.statistics.inputs.design import Design
+from quorate.statistics.inputs.models import Models
 from quorate.statistics.regression import newton
-from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.likelihoods import Derivatives
-from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.problem import Problem, count_levels, find_obstacle, pose_problem
 from quorate.statistics.regression.site_sums import COUNTS, Moments, NewtonSums, count_triangle, unpack
-from quorate.tasks.columns.settings import toml_key
+from quorate.tasks.data_gate.column_settings import toml_key
 from quorate.tasks.records import Floats
 
 MAX_NUMBERS = 500_000

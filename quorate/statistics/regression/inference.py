@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import chdtrc, ndtr, ndtri, stdtr, stdtrit
 
-from quorate.statistics.regression.design import Design
+from quorate.statistics.inputs.design import Design
 from quorate.statistics.regression.fit import Fit
 from quorate.statistics.regression.newton import invert_information
 from quorate.statistics.regression.problem import Problem

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from quorate.statistics.regression.design import OTHER, Factor
+from quorate.statistics.inputs.design import OTHER, Factor
 from quorate.statistics.regression.problem import Problem, _find_reference
-from quorate.tasks._formula.matrix import Part
+from quorate.tasks.formula.matrix import Part
 
 INTERCEPT = "(intercept)"
 _LISTED = 12

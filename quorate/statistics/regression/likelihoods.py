@@ -12,8 +12,8 @@ from typing import NamedTuple
 import numpy as np
 from scipy.special import expit, xlogy
 
-from quorate.statistics._risk_sets import MAX_LOG_RISK, RiskSets
-from quorate.statistics.regression.design import Family, Ties
+from quorate.statistics.inputs.design import Family, Ties
+from quorate.statistics.risk_sets import MAX_LOG_RISK, RiskSets
 from quorate.tasks.records import Floats
 
 MAX_LOG_MEAN = 35.0

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
 from quorate.statistics import Statistic
-from quorate.statistics.regression.design import Design, RegressionSettings, build_design
+from quorate.statistics.inputs.design import Design, RegressionSettings, build_design
+from quorate.statistics.inputs.models import Models
 from quorate.statistics.regression.fit import build_statistics
-from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.validation import build_validation_statistics
 from quorate.tasks.records import Schema
 

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from quorate.statistics.regression.design import Design, Factor
+from quorate.statistics.inputs.design import Design, Factor
 from quorate.tasks.records import Floats, Integers
 
 _REDUNDANT = 1e-10

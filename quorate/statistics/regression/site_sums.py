@@ -9,13 +9,13 @@ import numpy as np
 from scipy.special import gammaln, xlogy
 
 from quorate.statistics import Arrays, Contribution, Shapes
-from quorate.statistics._disclosure.answers.first_round import FirstRound, FirstRoundView
-from quorate.statistics._disclosure.answers.gate import GatedStatistic
-from quorate.statistics._disclosure.answers.model_rows import ModelRows, ModelView
-from quorate.statistics._disclosure.answers.model_rows import limit_coefficients as limit_coefficients
-from quorate.statistics.regression.design import Design
+from quorate.statistics.disclosure.answers.first_round import FirstRound, FirstRoundView
+from quorate.statistics.disclosure.answers.gate import GatedStatistic
+from quorate.statistics.disclosure.answers.model_rows import ModelRows, ModelView
+from quorate.statistics.disclosure.answers.model_rows import limit_coefficients as limit_coefficients
+from quorate.statistics.inputs.design import Design
+from quorate.statistics.inputs.models import Models
 from quorate.statistics.regression.likelihoods import Derivatives, differentiate_cox, differentiate_glm
-from quorate.statistics.regression.models import Models
 from quorate.tasks.records import Floats
 
 COUNTS = ("rows", "test_rows", "people", "negative_times", "zero_times", "negative_counts", "fractions")

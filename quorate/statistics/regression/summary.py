@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from quorate.statistics.regression._joint_tests import list_joint_tests
-from quorate.statistics.regression._withholding import list_withheld_terms
-from quorate.statistics.regression.design import Design
+from quorate.statistics.inputs.design import Design
 from quorate.statistics.regression.findings import collect_warnings, count_events
 from quorate.statistics.regression.fit import Fit
 from quorate.statistics.regression.inference import Inference, _format_lower_bound, infer
+from quorate.statistics.regression.joint_tests import list_joint_tests
 from quorate.statistics.regression.labels import Labels
+from quorate.statistics.regression.withholding import list_withheld_terms
 from quorate.statistics.results import Coefficient, Regression
 
 NAMES = {"linear": "linear", "logistic": "logistic", "poisson": "Poisson", "cox": "Cox"}

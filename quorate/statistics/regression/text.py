@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from quorate.statistics.regression._proportional_hazards import ALL_TERMS
+from quorate.statistics.regression.proportional_hazards import ALL_TERMS
 from quorate.statistics.regression.summary import NAMES
 from quorate.statistics.results import Coefficient, Regression
 

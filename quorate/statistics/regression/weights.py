@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from quorate.statistics.regression._formula_weights import compute_formula_parameters
 from quorate.statistics.regression.fit import FittedModel, is_one_sided
+from quorate.statistics.regression.formula_weights import compute_formula_parameters
 from quorate.statistics.regression.problem import count_levels
 from quorate.tasks.records import Floats
 

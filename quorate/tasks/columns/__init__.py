@@ -15,10 +15,10 @@ from typing import TypeVar
 import polars as pl
 from torch import Tensor
 
-from quorate.core._library_versions import require_supported
 from quorate.core.errors import DataError, suggestion
-from quorate.tasks.columns._variables import Variable
+from quorate.core.library_versions import require_supported
 from quorate.tasks.columns.spellings import is_among
+from quorate.tasks.columns.variables import Variable
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers.tables import normalize_name as normalize_name
 
@@ -147,7 +147,7 @@ class Table:
             show it.
         point: the decimal mark implied by the file's format; "" if it may be either.
         notes: what was left out or assumed, as sentences without a full stop.
-        origins: (n, 1), the origin of each row, when read at a site; see `quorate.tasks.data_gate.people`.
+        origins: (n, 1), the origin of each row, when read at a site; see `quorate.tasks.people.origins`.
     """
 
     path: Path

@@ -19,11 +19,11 @@ from torch import Tensor, nn
 from quorate.core import registry
 from quorate.core.errors import MissingFile, RecipeError
 from quorate.tasks import Data, Task
-from quorate.tasks._properties import find_properties
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns._coarse_counts import coarsen_columns
+from quorate.tasks.columns.coarse_counts import coarsen_columns
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.shared import SharedColumn, count_rows, features
+from quorate.tasks.common.properties import find_properties
 
 SHARES = "shares"
 """The name of the function in a task's module that returns the columns on which sites must agree, and the target."""

@@ -19,14 +19,14 @@ from typing import Any
 import polars as pl
 
 from quorate.core import limits
-from quorate.core._library_versions import is_older
 from quorate.core.errors import DataError
+from quorate.core.library_versions import is_older
 from quorate.tasks.columns import ByName, Cells, Table
-from quorate.tasks.columns._earlier_runs import began_before_0_10
-from quorate.tasks.columns._new_rows import is_reading_new_rows
-from quorate.tasks.columns._notes import NO_HEADER
-from quorate.tasks.columns._truncation import require_complete
+from quorate.tasks.columns.earlier_runs import began_before_0_10
 from quorate.tasks.columns.layout import find_header
+from quorate.tasks.columns.new_rows import is_reading_new_rows
+from quorate.tasks.columns.notes import NO_HEADER
+from quorate.tasks.columns.truncation import require_complete
 from quorate.tasks.readers import DAMAGED, LIMIT, open_content, open_file
 from quorate.tasks.readers.dialect import SAMPLE, SEPARATORS, detect_separator, find_stated_separator, split_rows
 from quorate.tasks.readers.expansion import require_gzip_expansion

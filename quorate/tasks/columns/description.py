@@ -10,7 +10,7 @@ import numpy as np
 
 from quorate.tasks.columns.encoding import holds_quantities
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import ColumnSettings
+from quorate.tasks.data_gate.column_settings import ColumnSettings
 
 _SHOWN = 4  # categories or examples
 

@@ -2,7 +2,7 @@
 
 A number becomes (x - median) / interquartile range, limited smoothly to (-3, 3) against outliers. Source: Holzmueller,
 Grinsztajn and Steinwart, "Better by default: strong pre-tuned MLPs and boosted trees on tabular data", NeurIPS 2024,
-section 3. For a linear model, numbers are not limited. Other models also get the inputs of `_derived`.
+section 3. For a linear model, numbers are not limited. Other models also get the inputs of `derived`.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from torch import Tensor
 from quorate.core import limits
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns._derived import compute_derived, count_derived, limit_smoothly, parse_holiday
-from quorate.tasks.columns._order import restrict_order
+from quorate.tasks.columns.derived import compute_derived, count_derived, limit_smoothly, parse_holiday
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import setting_hint, suggest_values_setting, toml_key
+from quorate.tasks.columns.order import restrict_order
 from quorate.tasks.columns.spellings import find_similar, fold_spelling, normalize_cell, normalize_cells
 from quorate.tasks.data_gate import get_gate
-from quorate.tasks.data_gate._uses import require_countable, require_no_key
+from quorate.tasks.data_gate.column_settings import setting_hint, suggest_values_setting, toml_key
+from quorate.tasks.data_gate.uses import require_countable, require_no_key
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading
 

@@ -14,13 +14,13 @@ import polars as pl
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import _MOST_DAYS, MISSING, ByName, Cells, Table
-from quorate.tasks.columns._data_rows import PARQUET, find_data_rows
-from quorate.tasks.columns._new_rows import LINE, is_reading_new_rows
-from quorate.tasks.columns._readstat import FORMATS, read_labelled
-from quorate.tasks.columns._variables import Variable
+from quorate.tasks.columns.data_rows import PARQUET, find_data_rows
 from quorate.tasks.columns.delimited import read_delimited
 from quorate.tasks.columns.layout import Locate, find_header
+from quorate.tasks.columns.new_rows import LINE, is_reading_new_rows
+from quorate.tasks.columns.readstat import FORMATS, read_labelled
 from quorate.tasks.columns.spellings import normalize_cells
+from quorate.tasks.columns.variables import Variable
 from quorate.tasks.columns.workbooks import SUFFIXES, read_workbook
 from quorate.tasks.columns.written import unambiguous_numbers
 from quorate.tasks.readers import DAMAGED, open_file, out_of_memory

@@ -16,18 +16,18 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
-from quorate.tasks.columns._amounts import describe_amounts, has_many_amounts
-from quorate.tasks.columns._bounds import is_measured, list_bounds, replace_bounds, suggest_settings
-from quorate.tasks.columns._earlier_runs import began_before_0_5, began_before_0_6, began_before_0_8
-from quorate.tasks.columns._new_rows import is_reading_new_rows
-from quorate.tasks.columns._order import read_declared_order
-from quorate.tasks.columns._value_labels import apply_labels, format_labels
-from quorate.tasks.columns._variables import join_first, summarize_notes
+from quorate.tasks.columns.amounts import describe_amounts, has_many_amounts
+from quorate.tasks.columns.bounds import is_measured, list_bounds, replace_bounds, suggest_settings
 from quorate.tasks.columns.codes import has_codes, has_labelled_codes, is_singular_and_plural
-from quorate.tasks.columns.settings import ColumnSettings, Kind, suggest_values_setting
+from quorate.tasks.columns.earlier_runs import began_before_0_5, began_before_0_6, began_before_0_8
+from quorate.tasks.columns.new_rows import is_reading_new_rows
+from quorate.tasks.columns.order import read_declared_order
 from quorate.tasks.columns.spellings import is_among, is_category, merge_spellings, normalize_cell, normalize_cells
+from quorate.tasks.columns.split_options import get_split_options
+from quorate.tasks.columns.value_labels import apply_labels, format_labels
+from quorate.tasks.columns.variables import join_first, summarize_notes
 from quorate.tasks.columns.written import FIRST_YEAR, mostly_numbers, read_dates, read_numbers
-from quorate.tasks.data.split_options import get_split_options
+from quorate.tasks.data_gate.column_settings import ColumnSettings, Kind, suggest_values_setting
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading
 
@@ -55,7 +55,7 @@ class Column:
         values: (n,), null where a value is missing: Float64 of numbers, and of dates in days since 1970; else strings.
         unit: the unit of the numbers.
         note: a remark on what was assumed, without a full stop.
-        origins: (n, 1), the origin of each row, when read at a site; see `quorate.tasks.data_gate.people`.
+        origins: (n, 1), the origin of each row, when read at a site; see `quorate.tasks.people.origins`.
         markers: (n,), the cells that look like a missing value, whether or not they were read as one; see `Cells`.
         exact: whether the owner declared the kind: for categories, `a` and `A` then stay distinct; for numbers, a
             target with few distinct integers is then a count rather than classes.

@@ -9,7 +9,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from quorate.tasks.columns import normalize_name
-from quorate.tasks.columns._new_rows import is_reading_new_rows
+from quorate.tasks.columns.new_rows import is_reading_new_rows
 from quorate.tasks.columns.written import looks_like_number
 
 _YEAR = re.compile(r"(19|20)\d\d")

@@ -8,7 +8,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from quorate.core._auc import compute_exact_auc
+from quorate.core.auc import compute_exact_auc
 from quorate.tasks import accuracy
 
 Measure = Callable[[Tensor, Tensor], float]

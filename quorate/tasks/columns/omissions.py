@@ -12,8 +12,8 @@ from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.encoding import MOST_CATEGORIES, Feature, as_text, lookup_indices
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import setting_hint, toml_key
 from quorate.tasks.columns.shared import LEAST, SharedColumn, features, split_counts_by_column
+from quorate.tasks.data_gate.column_settings import setting_hint, toml_key
 from quorate.tasks.readers.lines import excerpt
 
 _SHOWN = 5  # categories in a message

@@ -18,7 +18,6 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, histograms, normalize_name
-from quorate.tasks.columns._order import decode_order, encode_order, restrict_order, unite_orders
 from quorate.tasks.columns.encoding import (
     FEW,
     HOLDS,
@@ -33,6 +32,7 @@ from quorate.tasks.columns.encoding import (
     sort_classes,
 )
 from quorate.tasks.columns.kinds import _SERIAL_DATES, Column
+from quorate.tasks.columns.order import decode_order, encode_order, restrict_order, unite_orders
 from quorate.tasks.columns.spellings import normalize_cell
 
 LEAST = 5

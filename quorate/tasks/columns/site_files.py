@@ -16,8 +16,8 @@ from quorate.core.errors import DataError
 from quorate.core.files import parse_toml, read_text
 from quorate.core.settings import validate_settings
 from quorate.tasks.columns import normalize_name
-from quorate.tasks.columns.settings import ColumnSettings
 from quorate.tasks.data_gate.column_rules import SITE
+from quorate.tasks.data_gate.column_settings import ColumnSettings
 
 TABLE_SUFFIXES = (
     *(".csv", ".tsv", ".xlsx", ".xls", ".xlsm", ".xlsb", ".ods", ".parquet", ".pq"),

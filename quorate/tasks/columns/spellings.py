@@ -9,8 +9,8 @@ from collections.abc import Collection
 import polars as pl
 
 from quorate.core.unicode_forms import normalize_text, normalize_texts
-from quorate.tasks.columns._earlier_runs import began_before_0_10
-from quorate.tasks.columns.settings import is_yes_or_no
+from quorate.tasks.columns.earlier_runs import began_before_0_10
+from quorate.tasks.data_gate.column_settings import is_yes_or_no
 from quorate.tasks.readers.old_reading import is_old_reading
 
 _INVISIBLE = re.compile("[\u00ad\u200b\u200e\u200f\u2060\ufeff]")

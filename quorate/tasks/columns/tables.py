@@ -16,20 +16,20 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Table, normalize_name
-from quorate.tasks.columns._new_rows import LINE, reading_new_rows
-from quorate.tasks.columns._notes import FileNote, HeaderNote
-from quorate.tasks.columns._trained import TrainedColumns, list_written_units, warn_of_mixed_units
 from quorate.tasks.columns.files import clean_codes, read, report_failures
+from quorate.tasks.columns.gated_tables import read_guarded
 from quorate.tasks.columns.kinds import _SERIAL_DATES, Column, parse_columns
-from quorate.tasks.columns.settings import ColumnSettings, Kind
+from quorate.tasks.columns.new_rows import LINE, reading_new_rows
+from quorate.tasks.columns.notes import FileNote, HeaderNote
 from quorate.tasks.columns.site_files import SiteMapping, list_site_files, read_site_file
 from quorate.tasks.columns.spellings import merge_spellings
+from quorate.tasks.columns.split_options import get_split_options
+from quorate.tasks.columns.trained import TrainedColumns, list_written_units, warn_of_mixed_units
 from quorate.tasks.columns.written import unambiguous_numbers
-from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data_gate import DataRefused, get_gate
 from quorate.tasks.data_gate.column_rules import SITE as SITE
-from quorate.tasks.data_gate.people import join_origins
-from quorate.tasks.data_gate.tables import read_guarded
+from quorate.tasks.data_gate.column_settings import ColumnSettings, Kind
+from quorate.tasks.people.origins import join_origins
 from quorate.tasks.readers import find, require_folder
 from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 
@@ -108,7 +108,7 @@ class Rows:
 
     @property
     def origins(self) -> Tensor | None:
-        """The origin of each row, (n, 1), when read at a site; see `quorate.tasks.data_gate.people`."""
+        """The origin of each row, (n, 1), when read at a site; see `quorate.tasks.people.origins`."""
         return next(iter(self.columns.values())).origins
 
 

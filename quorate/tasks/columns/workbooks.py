@@ -21,9 +21,9 @@ from quorate.core import limits, units
 from quorate.core.errors import DataError, suggestion
 from quorate.core.idle_process import wait_for_hang
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
-from quorate.tasks.columns._new_rows import is_reading_new_rows
-from quorate.tasks.columns._notes import NO_HEADER
 from quorate.tasks.columns.layout import Locate, find_header
+from quorate.tasks.columns.new_rows import is_reading_new_rows
+from quorate.tasks.columns.notes import NO_HEADER
 from quorate.tasks.readers import DAMAGED, LIMIT, open_file
 from quorate.tasks.readers.dialect import SAMPLE
 from quorate.tasks.readers.old_reading import is_old_reading

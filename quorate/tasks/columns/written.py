@@ -12,8 +12,8 @@ from typing import NamedTuple
 import polars as pl
 
 from quorate.tasks.columns import MISSING
-from quorate.tasks.columns._amounts import CURRENCY, LONG_UNIT, normalize_amounts
-from quorate.tasks.columns._earlier_runs import began_before_0_6, began_before_0_8
+from quorate.tasks.columns.amounts import CURRENCY, LONG_UNIT, normalize_amounts
+from quorate.tasks.columns.earlier_runs import began_before_0_6, began_before_0_8
 from quorate.tasks.columns.spellings import normalize_cell
 from quorate.tasks.readers.old_reading import is_old_reading
 

@@ -71,7 +71,7 @@ class Data:
     damage: Any = field(default=None, init=False, repr=False, compare=False)
     """The damaged samples that were left out; see `quorate.tasks.data.damaged.Damage`."""
     origins: Tensor | None = field(default=None, init=False, repr=False, compare=False)
-    """The people from whom each sample comes, (n, k), when read at a site; see `quorate.tasks.data_gate.people`."""
+    """The people from whom each sample comes, (n, k), when read at a site; see `quorate.tasks.people.origins`."""
     has_copies: bool = field(default=False, init=False, repr=False, compare=False)
     """Whether the indices of a DataLoader's sampler have repeated some samples."""
     device: torch.device = field(default=torch.device("cpu"), init=False, repr=False, compare=False)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError, MissingFile
-from quorate.tasks._signature import get_stored_model
+from quorate.tasks.common.signature import get_stored_model
 from quorate.tasks.data import Data
 
 _unwanted = ContextVar("unwanted", default=False)

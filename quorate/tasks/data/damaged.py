@@ -23,10 +23,10 @@ from torch.utils.data import default_collate
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP, CompactData, Data, must_be_readable
-from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.rows import collate_samples
 from quorate.tasks.data.samples import Reader, Samples, subset
+from quorate.tasks.data.token_rows import TokenRows
 from quorate.tasks.data_gate import DataRefused, get_gate
 
 Skip = bool | dict[str, list[int]]

@@ -15,9 +15,9 @@ from pydantic import BaseModel, ConfigDict, Field
 from torch import Tensor
 
 from quorate.core.prng import Rand
-from quorate.tasks._disclosure.tables.stand_ins import find_stand_ins
 from quorate.tasks.data import Data
-from quorate.tasks.data_gate.people import select_origins
+from quorate.tasks.data_gate.stand_ins import find_stand_ins
+from quorate.tasks.people.origins import select_origins
 
 LEAST = 20
 """The minimum number of rows for which quantiles are disclosed."""

@@ -15,9 +15,9 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import Kind
 from quorate.tasks.columns.tables import read_rows
 from quorate.tasks.data import Data
+from quorate.tasks.data_gate.column_settings import Kind
 
 _FAR = 10.0  # times the largest value of the training data
 _FLAGS = {"true": 1.0, "false": 0.0}

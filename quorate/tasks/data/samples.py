@@ -35,9 +35,9 @@ from torch.utils.data import (
     default_convert,
 )
 
-from quorate.core._model_draws import preserve_others
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import preserve_rng_state
+from quorate.core.model_draws import preserve_others
 from quorate.core.prng import Rand
 from quorate.tasks.data import CompactData, Data, to_device
 from quorate.tasks.data.rows import TARGETS as TARGETS
@@ -429,7 +429,7 @@ def subset(data: Data, kept: Tensor) -> Data:
         part = Subset(data.dataset, kept.tolist())
         found: Data = Samples(part, data.collate, key, data.workers, weights, data.takes_lists)
     elif data._is_ragged:
-        from quorate.tasks.data._token_rows import TokenRows  # which only texts need
+        from quorate.tasks.data.token_rows import TokenRows  # which only texts need
 
         assert isinstance(data, TokenRows)
         found = TokenRows(data.texts[kept], data.y[kept], data.width)

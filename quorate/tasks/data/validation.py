@@ -12,9 +12,9 @@ from torch import Tensor
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Task
 from quorate.tasks.data import CompactData, Data
-from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.samples import Samples, subset
+from quorate.tasks.data.token_rows import TokenRows
 
 
 def evaluate_on_held_out(task: Any, share: float) -> Task:

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from quorate.tasks._properties import find_properties
+from quorate.tasks.common.properties import find_properties
 from quorate.tasks.data_gate.gate import DataGate as DataGate
 from quorate.tasks.data_gate.gate import get_gate as get_gate
 from quorate.tasks.data_gate.rules import DataRefused as DataRefused

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from quorate.tasks.data_gate.rules import DataRules, fold_name, fold_names
 
 if TYPE_CHECKING:
-    from quorate.tasks.columns.settings import ColumnSettings
+    from quorate.tasks.data_gate.column_settings import ColumnSettings
 
 SITE = "site.toml"
 """The file in which the owner of a table describes its columns."""

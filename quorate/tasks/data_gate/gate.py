@@ -16,13 +16,13 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.files import file_sha256
-from quorate.tasks.data_gate._identities import ROW_BITS, Identities
 from quorate.tasks.data_gate.column_rules import SITE, ColumnRules
-from quorate.tasks.data_gate.people import UNKNOWN, count_distinct, count_most_frequent, fold_person, join_origins
+from quorate.tasks.data_gate.identities import ROW_BITS, Identities
 from quorate.tasks.data_gate.rules import DataRefused, DataRules, fold_name, fold_names, resolve_path
+from quorate.tasks.people.origins import UNKNOWN, count_distinct, count_most_frequent, fold_person, join_origins
 
 if TYPE_CHECKING:
-    from quorate.tasks.columns.settings import ColumnSettings
+    from quorate.tasks.data_gate.column_settings import ColumnSettings
 
 _CODE = (".py", ".pyc")
 _gates = list["DataGate"]()  # the open ones, of all threads
@@ -35,7 +35,7 @@ class Rows(Protocol):
 
     @property
     def origins(self) -> Tensor | None:
-        """(n, k), see `quorate.tasks.data_gate.people`; None if they are not known."""
+        """(n, k), see `quorate.tasks.people.origins`; None if they are not known."""
 
 
 class Samples(Rows, Protocol):
@@ -352,7 +352,7 @@ def admit_file(path: Path) -> None:
 
 @contextmanager
 def enforce(gate: DataGate) -> Iterator[DataGate]:
-    """Make `gate` the active data gate within the context; see `quorate.tasks.data_gate.guard.guard_data`."""
+    """Make `gate` the active data gate within the context; see `quorate.tasks.columns.guard.guard_data`."""
     _install_hook()
     token = _own_gate.set(gate)
     _gates.append(gate)

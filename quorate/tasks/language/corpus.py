@@ -10,7 +10,6 @@ import numpy as np
 
 from quorate.core import limits
 from quorate.core.errors import DataError
-from quorate.tasks.data_gate.people import NOBODY
 from quorate.tasks.language.chat_template import common_prefix_length
 from quorate.tasks.language.documents import Document
 from quorate.tasks.language.formats import Chat, Completion, Tokenized
@@ -18,6 +17,7 @@ from quorate.tasks.language.long_texts import WINDOW
 from quorate.tasks.language.messages import ANSWERS, REASONING, ROLES, Message, UnsupportedChat
 from quorate.tasks.language.remarks import Remarks
 from quorate.tasks.language.tokens import Tokens
+from quorate.tasks.people.origins import NOBODY
 from quorate.tasks.readers.texts import decode_in_pieces
 
 _CHECKED = 1 << 26  # tokens between two checks of the memory

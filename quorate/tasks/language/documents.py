@@ -18,7 +18,6 @@ from quorate.tasks.columns.files import is_delimited
 from quorate.tasks.columns.site_files import TABLE_SUFFIXES
 from quorate.tasks.columns.tables import find_files, find_mapping, read_rows
 from quorate.tasks.data_gate import get_gate
-from quorate.tasks.data_gate.records import require_allowed_keys, require_allowed_names
 from quorate.tasks.language.formats import (
     KNOWN_FIELDS,
     TEXT,
@@ -34,6 +33,7 @@ from quorate.tasks.language.messages import Message as Message
 from quorate.tasks.language.records import JSON, NESTED, Record, format_suffix, read_records
 from quorate.tasks.language.remarks import Remarks
 from quorate.tasks.readers import require_folder
+from quorate.tasks.readers.gated_records import require_allowed_keys, require_allowed_names
 from quorate.tasks.readers.texts import decode_in_pieces, read_utf8
 
 _LONG = 1 << 20  # bytes of a text that stays UTF-8
@@ -47,7 +47,7 @@ class Document(NamedTuple):
 
     Args:
         owner: the document's owner: a number, or the value of the owner column.
-        origin: the id of its person, row or file, when read at a site; see `quorate.tasks.data_gate.people`.
+        origin: the id of its person, row or file, when read at a site; see `quorate.tasks.people.origins`.
         where: the file and the location within it, for notes and errors.
     """
 

@@ -9,9 +9,9 @@ from typing import Literal, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from quorate.core._precision import use_precision
 from quorate.core.devices import find_device
 from quorate.core.errors import RunError
+from quorate.core.precision import use_precision
 from quorate.core.prng import Rand
 from quorate.tasks.language.generation_config import make_processor
 from quorate.tasks.language.model import LanguageModel

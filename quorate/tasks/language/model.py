@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from quorate.core._precision import HALF_DTYPES
 from quorate.core.errors import RecipeError
+from quorate.core.precision import HALF_DTYPES
 from quorate.tasks.language import rows
-from quorate.tasks.language._gpt_units import GptUnits
+from quorate.tasks.language.gpt_units import GptUnits
 from quorate.tasks.language.packing import unpack
 from quorate.tasks.language.rows import Held, Part
 from quorate.tasks.language.tokens import Bytes, Tokens

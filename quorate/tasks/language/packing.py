@@ -18,8 +18,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from quorate.tasks.data_gate.people import NOBODY
 from quorate.tasks.language.corpus import Corpus, Spans
+from quorate.tasks.people.origins import NOBODY
 
 AT_ONCE = 1 << 19
 """The number of tokens that are widened to int64 at a time when a whole corpus is processed."""

@@ -20,11 +20,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core import extras
-from quorate.core._precision import HALF_DTYPES
-from quorate.core._torch_internals import is_within_func_transform
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.memory import announce_use
+from quorate.core.precision import HALF_DTYPES
 from quorate.core.registry import short
+from quorate.core.torch_internals import is_within_func_transform
 from quorate.tasks.language.generation_config import describe_unused
 from quorate.tasks.language.generation_paths import (
     GenerationPath,

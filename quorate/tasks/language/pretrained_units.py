@@ -18,9 +18,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from quorate.core._torch_internals import copy_with_children, tree_map_only
 from quorate.core.errors import RecipeError
 from quorate.core.registry import short
+from quorate.core.torch_internals import copy_with_children, tree_map_only
 from quorate.tasks.language.measurement import synthetic_tokens
 from quorate.tasks.language.model import count_rows_at_once, next_token_losses
 from quorate.tasks.language.packing import unpack

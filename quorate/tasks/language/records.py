@@ -14,10 +14,10 @@ import polars as pl
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns.files import read_cells, read_nested, report_failures
+from quorate.tasks.columns.gated_tables import read_guarded
 from quorate.tasks.data_gate import get_gate
-from quorate.tasks.data_gate.records import read_guarded_records
-from quorate.tasks.data_gate.tables import read_guarded
 from quorate.tasks.readers import DAMAGED
+from quorate.tasks.readers.gated_records import read_guarded_records
 from quorate.tasks.readers.lines import bad_line, read_lines
 
 JSON = (".json", ".jsonl", ".ndjson")
@@ -32,7 +32,7 @@ class Record(NamedTuple):
 
     Args:
         place: the record's location in the file, such as "line 3".
-        origin: the id of its person or row, when read at a site; see `quorate.tasks.data_gate.people`.
+        origin: the id of its person or row, when read at a site; see `quorate.tasks.people.origins`.
     """
 
     place: str

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.tasks.language._stacked_cache import StackedCache, choose_capacity
+from quorate.tasks.language.stacked_cache import StackedCache, choose_capacity
 
 _LEAST = 64  # tokens for which there is room at first
 

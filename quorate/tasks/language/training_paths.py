@@ -14,8 +14,8 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from quorate.core._library_versions import require_version
 from quorate.core.errors import RecipeError
+from quorate.core.library_versions import require_version
 from quorate.core.registry import short
 from quorate.tasks.language.measurement import are_close, call_plain, sample_logits, synthetic_tokens
 from quorate.tasks.language.model import document_spans

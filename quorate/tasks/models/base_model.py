@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
-from quorate.tasks._signature import PRETRAINED, get_stored_model
+from quorate.tasks.common.signature import PRETRAINED, get_stored_model
 from quorate.tasks.models.digests import digest_files, digest_value
 from quorate.tasks.models.identity import IGNORE, VARIABLE, BaseIdentity
 from quorate.tasks.models.pretrained import (

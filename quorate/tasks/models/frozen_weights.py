@@ -17,8 +17,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from quorate.core._precision import HALF_DTYPES
-from quorate.core._torch_internals import (
+from quorate.core.precision import HALF_DTYPES
+from quorate.core.torch_internals import (
     aten_to_copy,
     aten_unsafe_view,
     disabled_torch_function,

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from quorate.core._library_versions import make_missing_error, require_attributes
+from quorate.core.library_versions import make_missing_error, require_attributes
 
 SOURCE_KEY = "_name_or_path"
 """The key that a saved configuration may have for the place from which its model was loaded."""

@@ -19,8 +19,8 @@ from typing import BinaryIO
 from torch import Tensor
 
 from quorate.core import limits
-from quorate.core._own_inputs import note_input
 from quorate.core.errors import DataError, MissingFile
+from quorate.core.own_inputs import note_input
 from quorate.tasks.data_gate.gate import admit_file, get_gate
 
 LIMIT = limits.FILE_BYTES  # bytes in memory of the arrays of one file

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from quorate.core.errors import DataError, RecipeError, suggestion
-from quorate.tasks.columns._earlier_runs import began_before_0_10
+from quorate.tasks.columns.earlier_runs import began_before_0_10
 from quorate.tasks.readers.click_logs import CATEGORIES, COUNTS, MAX_FIELDS
 from quorate.tasks.readers.dialect import detect_separator, is_filler, split_line
 from quorate.tasks.readers.lines import excerpt

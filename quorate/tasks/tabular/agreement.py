@@ -11,7 +11,7 @@ import numpy as np
 from quorate.tasks.columns import histograms
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.shared import SharedColumn, split_counts_by_column
-from quorate.tasks.tabular._events import merge_other_classes
+from quorate.tasks.tabular.events import merge_other_classes
 from quorate.tasks.tabular.outcome import balance_classes
 
 

@@ -11,7 +11,6 @@ import polars as pl
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import (
     FEW,
     HOLDS,
@@ -22,9 +21,10 @@ from quorate.tasks.columns.encoding import (
     fit_target_feature,
 )
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import setting_hint
+from quorate.tasks.columns.notes import CountNote
+from quorate.tasks.data_gate.column_settings import setting_hint
 from quorate.tasks.records import Integers
-from quorate.tasks.tabular._events import name_censoring
+from quorate.tasks.tabular.events import name_censoring
 from quorate.tasks.tabular.selection import Roles, Selection
 
 

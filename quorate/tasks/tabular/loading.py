@@ -11,23 +11,23 @@ import torch
 from quorate.core.errors import DataError
 from quorate.core.log import Problem
 from quorate.tasks import Data
-from quorate.tasks._disclosure.tables import site_checks
-from quorate.tasks._table_facts import TableFacts
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns._derived_choice import Distribution, add_derived, drop_derived
-from quorate.tasks.columns._holidays import find_holidays
-from quorate.tasks.columns._notes import CountNote
+from quorate.tasks.columns.derived_choice import Distribution, add_derived, drop_derived
 from quorate.tasks.columns.encoding import Feature, _choose_dtype, list_assumptions
-from quorate.tasks.data._test_share import TEST_SHARE
-from quorate.tasks.data._training_facts import get_training_facts
+from quorate.tasks.columns.holidays import find_holidays
+from quorate.tasks.columns.notes import CountNote
+from quorate.tasks.columns.split_options import get_split_options
+from quorate.tasks.common.table_facts import TableFacts
 from quorate.tasks.data.absent import absent
-from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data.stratified import Splitter
+from quorate.tasks.data.test_share import TEST_SHARE
+from quorate.tasks.data.training_facts import get_training_facts
+from quorate.tasks.disclosure.tables import site_checks
 from quorate.tasks.records import Records
-from quorate.tasks.tabular._events import merge_other_classes
-from quorate.tasks.tabular._facts import collect_facts
-from quorate.tasks.tabular._formula_inputs import choose_inputs, sort_codes
+from quorate.tasks.tabular.events import merge_other_classes
+from quorate.tasks.tabular.facts import collect_facts
 from quorate.tasks.tabular.fitting import describe_target, fit_features, fit_target, summarize
+from quorate.tasks.tabular.formula_inputs import choose_inputs, sort_codes
 from quorate.tasks.tabular.leaks import warn_of_leaks
 from quorate.tasks.tabular.samples import RecordBuilder, build_data, build_empty_records
 from quorate.tasks.tabular.selection import Roles, Selection, Source, count_by_owner, select_rows

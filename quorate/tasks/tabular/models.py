@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError
-from quorate.tasks.columns._derived import count_derived
+from quorate.tasks.columns.derived import count_derived
 from quorate.tasks.columns.encoding import Feature
-from quorate.tasks.data._training_facts import get_training_facts
+from quorate.tasks.data.training_facts import get_training_facts
 from quorate.tasks.models import own_model
 
 _USUAL_LR = 1e-3

@@ -11,7 +11,7 @@ import polars as pl
 
 from quorate.core.errors import RecipeError
 from quorate.tasks.columns.encoding import Feature, format_value, lookup_indices
-from quorate.tasks.columns.settings import toml_key
+from quorate.tasks.data_gate.column_settings import toml_key
 
 _ABSENT = re.compile(
     r"0|-|n|f|false|nein|nee|nie|n\u00e3o|\u043d\u0435\u0442|none|neg|negativ|negative|absent|healthy|gesund|benign"

@@ -15,7 +15,7 @@ from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.data_gate import get_gate
-from quorate.tasks.data_gate.people import fold_person
+from quorate.tasks.people.origins import fold_person
 from quorate.tasks.records import Integers
 from quorate.tasks.tabular.selection import Roles, Selection, is_person_of_site
 

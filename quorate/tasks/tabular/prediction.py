@@ -13,17 +13,17 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.tasks._preprocessing import Preprocessing
 from quorate.tasks.columns import ByName, normalize_name
-from quorate.tasks.columns._derived import locate_derived
-from quorate.tasks.columns._trained import TrainedColumns, list_far_values
+from quorate.tasks.columns.conditions import apply_conditions
+from quorate.tasks.columns.derived import locate_derived
 from quorate.tasks.columns.encoding import Feature, inputs, list_surprises, targets
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.tables import Rows, find_trained_mapping, read_rows
+from quorate.tasks.columns.trained import TrainedColumns, list_far_values
 from quorate.tasks.data.new_rows import Decision, NewRows, find_key_column
+from quorate.tasks.data.preprocessing import Preprocessing
+from quorate.tasks.data_gate.column_settings import ColumnSettings, Kind
 from quorate.tasks.readers.old_reading import is_old_reading
-from quorate.tasks.tabular.conditions import apply_conditions
 from quorate.tasks.tabular.selection import Roles, Source
 
 

@@ -13,11 +13,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.tasks import Data, Task
-from quorate.tasks._formula.matrix import Matrix
 from quorate.tasks.data.new_rows import NewRows
-from quorate.tasks.tabular._formula_inputs import require_finite
-from quorate.tasks.tabular._regression_models import FormulaModel, Risks, UnusedRisks, restore_columns
+from quorate.tasks.formula.matrix import Matrix
+from quorate.tasks.tabular.formula_inputs import require_finite
 from quorate.tasks.tabular.prediction import TableReader
+from quorate.tasks.tabular.regression_models import FormulaModel, Risks, UnusedRisks, restore_columns
 
 
 class MeanModel(nn.Module):

@@ -14,12 +14,12 @@ from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks import Data
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns._order import choose_order
 from quorate.tasks.columns.encoding import Feature, format_value, inputs, original_values
 from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.order import choose_order
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.records import DeferredRecords, Floats, Integers, Records, Schema, Variable
-from quorate.tasks.tabular._facts import describe_criteria, split_lists
+from quorate.tasks.tabular.facts import describe_criteria, split_lists
 from quorate.tasks.tabular.people import _read_groups
 from quorate.tasks.tabular.selection import Roles, Source, select_rows
 from quorate.tasks.tabular.splitting import Part

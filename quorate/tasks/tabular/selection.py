@@ -12,25 +12,25 @@ import numpy as np
 import polars as pl
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.tasks._disclosure.tables import site_checks
-from quorate.tasks._disclosure.tables.plan import PlannedStudy
-from quorate.tasks._disclosure.tables.plan_outcomes import require_readable
-from quorate.tasks._disclosure.tables.undefined import blank_undefined, list_checked_atoms
-from quorate.tasks._formula.terms import Formula
 from quorate.tasks.columns import ByName, normalize_name
-from quorate.tasks.columns._earlier_runs import began_before_0_5, began_before_0_6, began_before_0_8, began_before_0_10
-from quorate.tasks.columns._notes import CountNote
+from quorate.tasks.columns.conditions import Condition, apply_conditions
+from quorate.tasks.columns.earlier_runs import began_before_0_5, began_before_0_6, began_before_0_8, began_before_0_10
 from quorate.tasks.columns.encoding import HOLDS, as_text, holds_quantities, lookup_indices
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import Kind, setting_hint
+from quorate.tasks.columns.notes import CountNote
+from quorate.tasks.columns.split_options import get_split_options, use_split_options
 from quorate.tasks.columns.tables import Rows, keys_as_numbers, read_rows
-from quorate.tasks.data.split_options import get_split_options, use_split_options
 from quorate.tasks.data_gate import DataGate, get_gate
-from quorate.tasks.data_gate._uses import is_key, require_countable
+from quorate.tasks.data_gate.column_settings import Kind, setting_hint
+from quorate.tasks.data_gate.uses import is_key, require_countable
+from quorate.tasks.disclosure.tables import site_checks
+from quorate.tasks.disclosure.tables.plan import PlannedStudy
+from quorate.tasks.disclosure.tables.plan_outcomes import require_readable
+from quorate.tasks.disclosure.tables.undefined import blank_undefined, list_checked_atoms
+from quorate.tasks.formula.terms import Formula
 from quorate.tasks.readers.old_reading import use_old_reading
 from quorate.tasks.records import Integers
-from quorate.tasks.tabular._formula_inputs import require_defined
-from quorate.tasks.tabular.conditions import Condition, apply_conditions
+from quorate.tasks.tabular.formula_inputs import require_defined
 
 
 @dataclass(frozen=True)

@@ -9,9 +9,9 @@ from typing import Protocol
 import torch
 from torch import nn
 
-from quorate.core._model_draws import seed_others
 from quorate.core.errors import RecipeError
 from quorate.core.global_generators import preserve_rng_state
+from quorate.core.model_draws import seed_others
 from quorate.core.prng import Rand
 
 

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks.data import Data, digest_stride, hash_tensors
-from quorate.tasks.data_gate.people import select_origins
+from quorate.tasks.people.origins import select_origins
 from quorate.tasks.vertical.binned import Inputs
 
 _AT_ONCE = 1 << 14  # rows that are encoded together
@@ -40,7 +40,7 @@ class PartyTable:
         x: (n, inputs), float32, or columns that are encoded where they are needed.
         y: (n,), the labels; None: another party has them.
         keys: the unique key of each row; None: the tables of all parties have the same rows in the same order.
-        origins: (n, 1), the origin of each row, when read at a site; see `quorate.tasks.data_gate.people`.
+        origins: (n, 1), the origin of each row, when read at a site; see `quorate.tasks.people.origins`.
     """
 
     x: Inputs

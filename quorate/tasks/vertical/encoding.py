@@ -21,7 +21,7 @@ from torch import Tensor
 
 from quorate.tasks.columns.encoding import as_text, lookup_indices
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import Kind
+from quorate.tasks.data_gate.column_settings import Kind
 from quorate.tasks.readers.old_reading import is_old_reading
 
 

@@ -22,11 +22,11 @@ from quorate.core.normalizer import IGNORED, resolve_reduction, unwrap_loss
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, accuracy, class_dimension, logits, own_loss
 from quorate.tasks.data import to_device
-from quorate.training._trial_pass import isolate
 from quorate.training.gradient import Objective, apply
 from quorate.training.losses.loss_calls import LossCall, LossCalls
 from quorate.training.metrics.accuracy import OF_CLASSES, THRESHOLDS, Accuracy, find_counted_terms, select_class_calls
 from quorate.training.metrics.joined_outputs import on_cpu
+from quorate.training.trial_pass import isolate
 
 _PROBED = 4  # samples to which the model is applied
 _READ = 256  # samples whose targets are read, if they are not in memory

@@ -8,17 +8,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.core._model_draws import seed_evaluation
-from quorate.core._precision import HALF_DTYPES, use_precision
 from quorate.core.errors import QuorateError
+from quorate.core.model_draws import seed_evaluation
 from quorate.core.normalizer import IGNORED
+from quorate.core.precision import HALF_DTYPES, use_precision
 from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data import to_device
-from quorate.training._trial_pass import isolate
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
 from quorate.training.losses.loss_calls import LossCalls
 from quorate.training.metrics.joined_outputs import concatenate_outputs, on_cpu, output_bytes, output_shapes
+from quorate.training.trial_pass import isolate
 
 MOST_SAMPLES = 2_000
 """The maximum number of samples in an evaluation batch."""
@@ -61,7 +61,7 @@ def compute_output(
     try:
         with use_precision(precision, device), seed_evaluation("model", batch, device=device):
             if hasattr(objective.model, "_ignored_padding"):
-                from quorate.training.metrics._by_length import run_by_length  # which only texts need
+                from quorate.training.metrics.by_length import run_by_length  # which only texts need
 
                 output = run_by_length(objective.model, forward, x, device)
             else:

@@ -15,8 +15,8 @@ from typing import Any
 
 from torch import Tensor
 
-from quorate.core._model_draws import seed_evaluation
 from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.model_draws import seed_evaluation
 from quorate.core.normalizer import IGNORED, compute_normalizer, is_sum, unwrap_loss
 from quorate.tasks import Data, accuracy, accuracy_of_probabilities, count_correct, own_loss
 from quorate.training.gradient import describe_exception

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.training.optimizers._by_layer import ByLayer
+from quorate.training.optimizers.common.by_layer import ByLayer
 
 
 class Lars(ByLayer):

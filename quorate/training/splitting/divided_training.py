@@ -17,14 +17,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from quorate.core._model_draws import seed_others
-from quorate.core._torch_internals import AnyBatchOrInstanceNorm, count_writes
 from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
+from quorate.core.model_draws import seed_others
+from quorate.core.torch_internals import AnyBatchOrInstanceNorm, count_writes
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, FoundUnits, Units, build_chain
-from quorate.training._trial_pass import isolate
 from quorate.training.call_mode import find_tensors
 from quorate.training.device_gradient import move_loss
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
@@ -36,6 +35,7 @@ from quorate.training.saved_activations import saved_bytes
 from quorate.training.splitting.activations import Activations, map_activations
 from quorate.training.splitting.model_graph import trace
 from quorate.training.training import Training
+from quorate.training.trial_pass import isolate
 
 META = "meta"
 _ANY_OUTPUT = 0.37  # a logit, a probability, and unlike any target

@@ -15,10 +15,10 @@ from quorate.core.prng import Rand
 from quorate.core.settings import BufferSettings, TrainingSettings
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
-from quorate.training._trial_pass import isolate
 from quorate.training.gradient import apply, describe_exception
 from quorate.training.splitting.activations import Activations, activation_tensors
 from quorate.training.splitting.divided_training import META, DividedTraining
+from quorate.training.trial_pass import isolate
 
 _SERVE_WHOLE = "`quorate serve` without --as serves it as a whole"
 

@@ -21,12 +21,12 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
-from quorate.core._torch_internals import tree_leaves
 from quorate.core.errors import QuorateError, RecipeError
+from quorate.core.torch_internals import tree_leaves
 from quorate.tasks.units import Chain, build_chain
-from quorate.training._saved_state import SavedAttributes
-from quorate.training._trial_pass import isolate
 from quorate.training.gradient import describe_exception
+from quorate.training.saved_state import SavedAttributes
+from quorate.training.trial_pass import isolate
 
 _VALUE = "value"  # of a node, on the device "meta"
 _INSTEAD = "use an `nn.Sequential` of its layers, or `quorate.tasks.units.Units`, as the task's model"

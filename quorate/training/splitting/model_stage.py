@@ -16,13 +16,12 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
-from quorate.core._model_draws import PassSeeding, seed_part_evaluation
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum
+from quorate.core.model_draws import PassSeeding, seed_part_evaluation
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, tie
-from quorate.training._trial_pass import Rollback
 from quorate.training.gradient import (
     Batch,
     Gradient,
@@ -34,6 +33,7 @@ from quorate.training.gradient import (
 )
 from quorate.training.losses.loss_weights import Weighting
 from quorate.training.splitting.activations import Activations, differentiable, map_activations
+from quorate.training.trial_pass import Rollback
 
 Call = tuple[nn.Module | nn.Parameter, GradientEdge]
 """A module with its own parameters and the autograd edge of its output; or a parameter used outside any called

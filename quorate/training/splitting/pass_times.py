@@ -11,10 +11,10 @@ from torch import Tensor, nn
 
 from quorate.core.device_time import mark, seconds_between
 from quorate.core.errors import RecipeError
-from quorate.training._trial_pass import isolate
 from quorate.training.gradient import apply, describe_exception
 from quorate.training.splitting.activations import Activations, activation_tensors, map_activations
 from quorate.training.splitting.divided_training import DividedTraining
+from quorate.training.trial_pass import isolate
 
 _REPEATS = 3  # of which the shortest counts; before them, one warms up
 

@@ -16,16 +16,16 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from quorate.core._model_draws import seed_part_evaluation
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout, copy_to_buffer
+from quorate.core.model_draws import seed_part_evaluation
 from quorate.tasks.data import to_device
-from quorate.training._trial_pass import isolate
 from quorate.training.distance_correlation import DistanceCorrelationLoss
 from quorate.training.gradient import Batch, Gradient, TaskError, apply, describe_exception, require_finite
 from quorate.training.multiplications import multiplications
 from quorate.training.splitting.model_graph import trace
 from quorate.training.training import Training
+from quorate.training.trial_pass import isolate
 
 
 @dataclass(frozen=True, eq=False)

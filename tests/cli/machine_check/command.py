@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from quorate.cli import commands
-from quorate.cli._machine_check import check, phases, supervisor
+from quorate.cli.machine_check import check, phases, supervisor
 from tests import emulated_gpu
 from tests.copies import copying, install
 

@@ -13,11 +13,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from quorate.cli._machine_check import check, supervisor
-from quorate.cli._machine_check.model import SIZES, Transformer
-from quorate.cli._machine_check.report import Phase, Report, describe_stack
-from quorate.cli._machine_check.sizing import choose_size
-from quorate.cli._machine_check.summary import summarize
+from quorate.cli.machine_check import check, supervisor
+from quorate.cli.machine_check.model import SIZES, Transformer
+from quorate.cli.machine_check.report import Phase, Report, describe_stack
+from quorate.cli.machine_check.sizing import choose_size
+from quorate.cli.machine_check.summary import summarize
 from tests.cli.machine_check.command import NAMES
 from tests.cli.machine_check.launch import check_nodes, list_states
 from tests.commands import refusal
@@ -58,7 +58,7 @@ def test_an_error_and_a_lost_clock_are_reported_without_names(tmp_path):
     assert (states["ddp"], states["quorate"], states["resume"]) == ("failed", "ok", "failed")
     waiting, raising = report["phases"]["ddp"]["ranks"]
     assert (waiting["state"], raising["error"]) == ("stopped", "OSError")
-    assert raising["traceback"][0].startswith("quorate.cli._machine_check.phases:")
+    assert raising["traceback"][0].startswith("quorate.cli.machine_check.phases:")
     assert "WrongResult" in [each.get("error") for each in report["phases"]["resume"]["ranks"]]
     assert " ".join(NAMES) in output
     assert "after the load, `loop.steps` is 0 instead of 24" in output
@@ -77,7 +77,7 @@ def test_one_machine_goes_on_after_a_phase_that_hangs(tmp_path):
 def test_the_stack_of_a_hanging_process_keeps_only_modules_of_public_packages():
     files = (torch.nn.functional.__file__, "/home/planted/quorate/own.py", supervisor.__file__)
     dump = "\n".join(f'  File "{file}", line {line} in run' for line, file in enumerate(files))
-    assert describe_stack(dump) == ["quorate.cli._machine_check.supervisor:2", "torch.nn.functional:0"]
+    assert describe_stack(dump) == ["quorate.cli.machine_check.supervisor:2", "torch.nn.functional:0"]
 
 
 def test_a_rank_that_does_not_answer_is_named(tmp_path):

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from quorate.core import registry
-from quorate.core._program_traits import get_traits
 from quorate.core.errors import RecipeError
+from quorate.core.program_traits import get_traits
 from quorate.runs.recipe.recipe import SETTINGS, Recipe, resolve
 from quorate.runs.recipe.schema import DEFAULTS, OF_LISTS, OF_PROGRAM, PARTS, component_arguments
 from quorate.training.optimizer import known_optimizers

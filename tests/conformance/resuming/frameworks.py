@@ -16,10 +16,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from quorate.integrations._trainer_shards import _prepare_within
 from quorate.integrations.lightning import QuorateStrategy
+from quorate.integrations.trainer_shards import _prepare_within
 from quorate.integrations.transformers import distribute
-from quorate.loops._work.work import OPEN
+from quorate.loops.work.work import OPEN
 from tests.conformance.resuming import own_loops
 from tests.conformance.resuming.cells import ONE_MACHINE
 from tests.conformance.resuming.own_loops import BATCH, STEPS, TOTAL, compute_loss, compute_rate, sum_weights

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from quorate.core import registry
 from quorate.core.errors import QuorateWarning
-from quorate.engines import _aliasing_switch
+from quorate.engines import aliasing_switch
 from tests.conformance.settings.meanings import judge, list_settings
 from tests.conformance.settings.rows import Row, list_rows
 
@@ -57,7 +57,7 @@ def main() -> None:
     parser.add_argument("--variants", action="store_true", help="add a row for each flag and choice of a program")
     parser.add_argument("--reasons", action="store_true", help="list the refusals")
     options = parser.parse_args()
-    os.environ.setdefault(_aliasing_switch.SWITCH, "1")
+    os.environ.setdefault(aliasing_switch.SWITCH, "1")
     warnings.simplefilter("ignore", QuorateWarning)
     rows = [row for program in sorted(registry.names("program")) for row in list_rows(program, options.variants)]
     rows = [row for row in rows if re.search(options.rows, str(row))]

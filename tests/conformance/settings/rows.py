@@ -22,8 +22,8 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from quorate.core import registry
-from quorate.core._program_traits import get_traits
 from quorate.core.errors import QuorateError, RecipeError
+from quorate.core.program_traits import get_traits
 from quorate.programs import Plan
 from quorate.runs import run_folder
 from quorate.runs.forecast import summary

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.statistics._checks.findings import _TEXTS
+from quorate.statistics.checks.findings import _TEXTS
 from tests.conformance.studies import ways
 from tests.conformance.studies.generated import generate, make_rows
 

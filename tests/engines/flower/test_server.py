@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.core._release_rules import RULES_OF_0_9
+from quorate.core.release_rules import RULES_OF_0_9
 from quorate.engines.flower.client import FlowerClient
 
 pytest.importorskip("flwr", reason="needs `pip install -e '.[flower]'`, in an environment of its own")

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from quorate.core._release_rules import ReleaseRules
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.places import Places
 from quorate.engines.grpc.server_storage import ServerStore

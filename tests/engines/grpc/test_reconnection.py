@@ -9,7 +9,7 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc import _reconnection
+from quorate.engines.grpc import reconnection
 from quorate.engines.grpc.connection import ClientRejected, ServerUnreachable
 
 DOWN = ServerUnreachable("down")
@@ -17,7 +17,7 @@ LOST_AFTER_WELCOME = ServerUnreachable("lost")
 WRONG_CERTIFICATE = ServerUnreachable("CERTIFICATE_VERIFY_FAILED")
 
 
-class ScriptedClient(_reconnection.ReconnectingClient):
+class ScriptedClient(reconnection.ReconnectingClient):
     """Fails with the given errors in turn, and then returns the address that it has reached."""
 
     def __init__(self, errors):
@@ -49,7 +49,7 @@ def attempts(monkeypatch):
     async def record(attempt, first, longest):
         recorded.append(attempt)
 
-    monkeypatch.setattr(_reconnection, "back_off", record)
+    monkeypatch.setattr(reconnection, "back_off", record)
     return recorded
 
 

@@ -1,6 +1,6 @@
 """The logged values in the status of own loops."""
 
-from quorate.engines.grpc._training_status import TrainingStatus
+from quorate.engines.grpc.training_status import TrainingStatus
 
 
 def test_the_loss_is_the_value_of_that_name_or_else_the_first_with_that_word():

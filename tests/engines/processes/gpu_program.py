@@ -22,7 +22,8 @@ from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.gpus import destroy_process_group
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
-from quorate.exchange.collectives import _halves, auto, direct, naive, ring
+from quorate.exchange.collectives import auto, direct, naive, ring
+from quorate.exchange.collectives.common import halves
 from quorate.loops.ddp.ddp_hook import ddp_hook
 from tests import emulated_gpu
 from tests.emulated_gpu import DEVICE
@@ -65,9 +66,9 @@ def collectives_sum(node: ProcessNode) -> None:
 def shares_are_summed_and_joined(node: ProcessNode) -> None:
     """Of unequal sizes, of which one is 0."""
     sizes = [5, 0, 2]
-    share = drive(_awaited(_halves.reduce_scatter(node, torch.arange(7.0, **GPU), sizes, node.rank)))
+    share = drive(_awaited(halves.reduce_scatter(node, torch.arange(7.0, **GPU), sizes, node.rank)))
     assert share.tolist() == [3.0 * each for each in range(7)][sum(sizes[: node.rank]) :][: sizes[node.rank]]
-    assert drive(_awaited(_halves.all_gather(node, share, sizes))).tolist() == [3.0 * each for each in range(7)]
+    assert drive(_awaited(halves.all_gather(node, share, sizes))).tolist() == [3.0 * each for each in range(7)]
 
 
 def groups_have_collectives_of_their_own(node: ProcessNode) -> None:

@@ -13,9 +13,9 @@ from torch.utils.checkpoint import checkpoint
 from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
-from quorate.loops._node.replicas import Replicas
 from quorate.loops.ddp.overlap import Overlap
 from quorate.loops.group.training_loop import DistributedLoop
+from quorate.loops.node.replicas import Replicas
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.engines.processes.overlap_program import data
 

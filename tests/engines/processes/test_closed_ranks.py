@@ -13,7 +13,7 @@ from torch.distributed import HashStore
 
 from quorate.core.errors import RunError
 from quorate.engines.hosts.relay import VARIABLE, open_tunnel
-from quorate.engines.processes import _closed_ranks
+from quorate.engines.processes import closed_ranks
 
 pytestmark = pytest.mark.integration
 
@@ -38,10 +38,10 @@ class Environment(dict):
 def connect(monkeypatch):
     """Return a function that opens the tunnels of machines, which are threads with loopback addresses of their own."""
     machine = local()
-    monkeypatch.setattr(_closed_ranks, "find_interface", lambda *_: "eth0")
-    monkeypatch.setattr(_closed_ranks, "interface_address", lambda _: machine.host)
-    monkeypatch.setattr(_closed_ranks, "identify_network", lambda: str(machine.rank))
-    monkeypatch.setattr(_closed_ranks, "os", SimpleNamespace(environ=Environment(machine)))
+    monkeypatch.setattr(closed_ranks, "find_interface", lambda *_: "eth0")
+    monkeypatch.setattr(closed_ranks, "interface_address", lambda _: machine.host)
+    monkeypatch.setattr(closed_ranks, "identify_network", lambda: str(machine.rank))
+    monkeypatch.setattr(closed_ranks, "os", SimpleNamespace(environ=Environment(machine)))
     with ExitStack() as stack:
 
         def connect(closed, hosts=HOSTS):
@@ -49,7 +49,7 @@ def connect(monkeypatch):
 
             def work(rank):
                 machine.rank, machine.host = rank, hosts[rank]
-                _closed_ranks._open_tunnels(stack, closed, rank, len(hosts), store, hosts[0], 60.0)
+                closed_ranks._open_tunnels(stack, closed, rank, len(hosts), store, hosts[0], 60.0)
                 return machine.routes
 
             with ThreadPoolExecutor(len(hosts)) as threads:

@@ -9,9 +9,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed import HashStore
 
-from quorate.core._torch_internals import count_collectives
 from quorate.core.errors import RunError
 from quorate.core.node import Departed
+from quorate.core.torch_internals import count_collectives
 from quorate.engines import PeerError
 from quorate.engines.processes import node as node_module
 from quorate.engines.processes.coroutines import drive

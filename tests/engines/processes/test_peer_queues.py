@@ -6,8 +6,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from quorate.engines.processes._peer_queues import PeerQueues
-from quorate.engines.processes._socket_mesh import SocketMesh
+from quorate.engines.processes.peer_queues import PeerQueues
+from quorate.engines.processes.socket_mesh import SocketMesh
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from torch.distributed import FileStore, HashStore
 
 from quorate.core.errors import RunError
 from quorate.core.torchrun import under_torchrun
-from quorate.engines.processes.interfaces import interface_towards
+from quorate.engines.interfaces import interface_towards
 from quorate.engines.processes.process_group import _agree_on_attempt, group, join
 
 

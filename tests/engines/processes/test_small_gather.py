@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from quorate.engines.processes._small_gather import SmallGather, list_rounds
+from quorate.engines.processes.small_gather import SmallGather, list_rounds
 
 
 @pytest.mark.integration

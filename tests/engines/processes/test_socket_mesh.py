@@ -10,8 +10,9 @@ from types import SimpleNamespace
 import pytest
 from torch.distributed import HashStore
 
-from quorate.engines.processes import _socket_mesh, detours, interfaces
-from quorate.engines.processes._socket_mesh import SocketMesh
+from quorate.engines import interfaces
+from quorate.engines.processes import detours, socket_mesh
+from quorate.engines.processes.socket_mesh import SocketMesh
 
 
 @pytest.fixture
@@ -102,7 +103,7 @@ def test_a_refused_connection_names_the_address(pool, create, monkeypatch):
     store.append("addresses", '0 ["127.0.0.1", 0, "00"]\n')
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
-        monkeypatch.setattr(_socket_mesh, "_find_route", lambda *_: deaf.getsockname())
+        monkeypatch.setattr(socket_mesh, "_find_route", lambda *_: deaf.getsockname())
         with pytest.raises(ConnectionError, match=r"can't connect to 127\.0\.0\.1, port 0: Connection refused"):
             meshes[1].connect()
 
@@ -136,7 +137,7 @@ def test_only_received_messages_count_as_arrivals(create, monkeypatch):
         mesh.peers[rank], other.peers[0] = socket.socketpair()
     for seconds in (3.0, 0.5):
         times = chain([100.0], repeat(100 + seconds))
-        monkeypatch.setattr(_socket_mesh, "time", SimpleNamespace(monotonic=times.__next__))
+        monkeypatch.setattr(socket_mesh, "time", SimpleNamespace(monotonic=times.__next__))
         others[1].peers[0].sendall(b"abc")
         swap(mesh, [b"", b"sent", b""], [0, 0, 3])
         assert mesh.arrivals == [0, 0, seconds]

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch.distributed as dist
 
-from quorate.engines.processes import _store_polling
-from quorate.engines.processes._store_polling import StoreGather, pause_after_read
+from quorate.engines.processes import store_polling
+from quorate.engines.processes.store_polling import StoreGather, pause_after_read
 
 STORES = {
     "tcp": lambda folder: dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False),
@@ -38,7 +38,7 @@ def test_a_rank_pauses_for_a_quarter_of_its_wait_at_most(monkeypatch):
         clock.now += 0.2
         return b"0 text"
 
-    monkeypatch.setattr(_store_polling, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=clock.pauses.append))
+    monkeypatch.setattr(store_polling, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=clock.pauses.append))
     gather = StoreGather(SimpleNamespace(append=lambda *_: None, compare_set=read_slowly), "key", 0, "text", 0.004)
     for _ in range(20):
         gather.read()

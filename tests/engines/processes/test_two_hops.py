@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch.distributed import HashStore
 
-from quorate.engines.processes import _socket_mesh
-from quorate.engines.processes._socket_mesh import SocketMesh
-from quorate.engines.processes._two_hops import TwoHops
+from quorate.engines.processes import socket_mesh
+from quorate.engines.processes.socket_mesh import SocketMesh
+from quorate.engines.processes.two_hops import TwoHops
 
 LIKE = [(torch.empty(2),)] * 3
 
@@ -71,7 +71,7 @@ def test_connected_workers_gather_no_errors(workers):
 
 @pytest.mark.parametrize("function", ["_listen", "_begin_connection"])
 def test_all_workers_learn_that_one_could_not_connect_before_their_timeout(monkeypatch, function):
-    working = getattr(_socket_mesh, function)
+    working = getattr(socket_mesh, function)
     calls = itertools.count()
 
     def fail_once(*args):
@@ -80,9 +80,9 @@ def test_all_workers_learn_that_one_could_not_connect_before_their_timeout(monke
         return working(*args)
 
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(_socket_mesh, function, fail_once)
-    monkeypatch.setattr(_socket_mesh, "_CONNECT_TIMEOUT", 3e7)
-    monkeypatch.setattr(_socket_mesh, "_CHECK_INTERVAL", 0.01)
+    monkeypatch.setattr(socket_mesh, function, fail_once)
+    monkeypatch.setattr(socket_mesh, "_CONNECT_TIMEOUT", 3e7)
+    monkeypatch.setattr(socket_mesh, "_CHECK_INTERVAL", 0.01)
     store = HashStore()
     workers = [TwoHops(rank, SocketMesh(store, rank, 2, 3e7)) for rank in range(2)]
     with ThreadPoolExecutor(2) as pool:

@@ -7,8 +7,8 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quorate.exchange.aggregators import _cache_blocks
-from quorate.exchange.aggregators._cache_blocks import BLOCK, in_blocks, norm, norms, scale_into
+from quorate.exchange.aggregators.common import cache_blocks
+from quorate.exchange.aggregators.common.cache_blocks import BLOCK, in_blocks, norm, norms, scale_into
 from tests.threads import on_threads
 from tests.tiny import randn
 
@@ -82,4 +82,4 @@ def test_scales_by_a_factor_too_small_for_float32(size, target):
 
 
 def test_no_block_is_long_enough_for_torch_to_split_it():
-    assert _cache_blocks.BLOCK < 1 << 15
+    assert cache_blocks.BLOCK < 1 << 15

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.exchange.aggregators import runtime_arguments
-from quorate.exchange.aggregators._cache_blocks import BLOCK
 from quorate.exchange.aggregators.centered_clipping import centered_clipping
+from quorate.exchange.aggregators.common.cache_blocks import BLOCK
 from quorate.exchange.aggregators.median import median
 from tests.threads import on_threads
 from tests.tiny import randn

@@ -8,7 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.exchange.aggregators import withstands
-from quorate.exchange.aggregators._distances import (
+from quorate.exchange.aggregators.caf import caf
+from quorate.exchange.aggregators.common.distances import (
     LENGTH,
     connected_groups,
     geometry,
@@ -16,7 +17,6 @@ from quorate.exchange.aggregators._distances import (
     recenter_geometry,
     weighted_sum,
 )
-from quorate.exchange.aggregators.caf import caf
 from quorate.exchange.aggregators.geometric_median import geometric_median
 from tests.threads import on_threads
 from tests.tiny import randn

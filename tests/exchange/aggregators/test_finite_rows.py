@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
 from quorate.exchange.aggregators import withstands
-from quorate.exchange.aggregators._finite_rows import BLOCK, check, finite_rows, screen_updates
+from quorate.exchange.aggregators.common.finite_rows import BLOCK, check, finite_rows, screen_updates
 from tests.tiny import randn
 
 BAD = [torch.nan, torch.inf, -torch.inf]

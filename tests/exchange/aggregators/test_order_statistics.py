@@ -7,8 +7,8 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quorate.exchange.aggregators._cache_blocks import BLOCK
-from quorate.exchange.aggregators._order_statistics import (
+from quorate.exchange.aggregators.common.cache_blocks import BLOCK
+from quorate.exchange.aggregators.common.order_statistics import (
     LANES,
     average,
     combine_order_statistics,

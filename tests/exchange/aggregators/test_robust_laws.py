@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from quorate.core import registry
 from quorate.core.errors import RunError
 from quorate.exchange.aggregators import configured_f, max_byzantine
-from quorate.exchange.aggregators._cache_blocks import BLOCK
+from quorate.exchange.aggregators.common.cache_blocks import BLOCK
 from tests.exchange.aggregators.robust import (
     FORGERIES,
     PRE,

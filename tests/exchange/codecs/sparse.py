@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.codecs._sparsifier import Sparsifier, count
+from quorate.exchange.codecs.common.sparsifier import Sparsifier, count
 from quorate.exchange.encoding import top_k
 
 AT = StepContext(0, 0, 1, Rand(0))

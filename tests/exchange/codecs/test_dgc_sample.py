@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.codecs._sparsifier import count
+from quorate.exchange.codecs.common.sparsifier import count
 from quorate.exchange.codecs.dgc_sample import DgcSample
 from tests.exchange.codecs.sparse import AT, are_the_largest, energy, left
 from tests.tiny import randn

@@ -5,7 +5,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.exchange.codecs._quantizer import decode_minifloats
+from quorate.exchange.codecs.common.quantizer import decode_minifloats
 from quorate.exchange.codecs.fp8 import Fp8
 from tests.exchange.codecs.laws import at, decoded_of
 from tests.tiny import randn

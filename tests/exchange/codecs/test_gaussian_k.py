@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 import quorate
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.codecs._sparsifier import count
+from quorate.exchange.codecs.common.sparsifier import count
 from quorate.exchange.codecs.gaussian_k import GaussianK
 from quorate.exchange.encoding import index_coding, top_k
 from tests.exchange.codecs.sparse import AT, are_the_largest, energy

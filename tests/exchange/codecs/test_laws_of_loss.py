@@ -14,7 +14,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.messages import MessageProperties
 from quorate.core.trees import leaf
 from quorate.exchange.codecs import Codec
-from quorate.exchange.codecs._sparsifier import Sparsifier
+from quorate.exchange.codecs.common.sparsifier import Sparsifier
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.natural import Natural
 from tests.exchange.codecs.contraction import contraction

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.exchange.codecs._properties import get_fidelity
+from quorate.exchange.codecs.common.properties import get_fidelity
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.codecs.int4 import Int4

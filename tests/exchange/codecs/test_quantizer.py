@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.messages import Incompatible, MessageProperties, size_in_bytes
-from quorate.exchange.codecs._quantizer import _ON_CPU, UniformQuantizer, pieces
 from quorate.exchange.codecs.bin_means import BinMeans
 from quorate.exchange.codecs.chain import Chain
+from quorate.exchange.codecs.common.quantizer import _ON_CPU, UniformQuantizer, pieces
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.fp8 import Fp8
 from quorate.exchange.codecs.int8 import Int8

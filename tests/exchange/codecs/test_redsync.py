@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.exchange.codecs._sparsifier import count
+from quorate.exchange.codecs.common.sparsifier import count
 from quorate.exchange.codecs.redsync import Redsync
 from tests.exchange.codecs.sparse import AT, are_the_largest
 from tests.tiny import randn

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.codecs._sparsifier import count
+from quorate.exchange.codecs.common.sparsifier import count
 from quorate.exchange.codecs.sampled_k import SampledK
 from quorate.exchange.encoding import top_k
 from tests.exchange.codecs.sparse import AT, are_the_largest, energy, left

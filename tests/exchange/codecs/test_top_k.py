@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Incompatible, MessageProperties
-from quorate.exchange.codecs._sparsifier import count, four_thirds
+from quorate.exchange.codecs.common.sparsifier import count, four_thirds
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange

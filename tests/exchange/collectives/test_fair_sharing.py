@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.cluster import Cluster, Exceptional
-from quorate.exchange.collectives._fair_sharing import Kind, Transfer, makespan
+from quorate.exchange.collectives.common.fair_sharing import Kind, Transfer, makespan
 from tests.tiny import simulate
 
 KINDS = st.lists(st.tuples(st.integers(1, 3), st.integers(1, 20), st.integers(1, 20)), min_size=1, max_size=3)

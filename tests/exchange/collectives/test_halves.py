@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.engines.trace import Trace
-from quorate.exchange.collectives._halves import all_gather, gather, reduce_scatter
+from quorate.exchange.collectives.common.halves import all_gather, gather, reduce_scatter
 from quorate.exchange.collectives.naive import naive
 from tests.tiny import randn, simulate
 

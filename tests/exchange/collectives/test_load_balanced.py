@@ -12,8 +12,8 @@ from quorate.core import registry
 from quorate.core.cluster import Cluster, Exceptional
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.engines.trace import Trace
-from quorate.exchange.collectives import _streamed
-from quorate.exchange.collectives._link_shares import Links, least_time, plan, plan_shares
+from quorate.exchange.collectives.common import streamed as streamed_module
+from quorate.exchange.collectives.common.link_shares import Links, least_time, plan, plan_shares
 from quorate.exchange.collectives.load_balanced import load_balanced
 from quorate.exchange.collectives.load_balanced import seconds as predicted
 from quorate.exchange.collectives.naive import naive
@@ -86,9 +86,9 @@ def test_the_closed_form_solves_the_linear_program(rates):
 )
 def test_shares_and_pieces_change_no_bit_even_if_some_are_empty(parts, d, pieces, seconds):
     shares, n = [part / sum(parts) for part in parts], len(parts)
-    assert sum(_streamed.sizes(shares, d)) == d
-    assert min(_streamed.sizes(shares, d)) >= 0
-    streamed = partial(_streamed.load_balanced, shares=shares, pieces=pieces, seconds=seconds)
+    assert sum(streamed_module.sizes(shares, d)) == d
+    assert min(streamed_module.sizes(shares, d)) >= 0
+    streamed = partial(streamed_module.load_balanced, shares=shares, pieces=pieces, seconds=seconds)
     found = simulate(lambda node: streamed(node, randn(d, seed=node.rank), 0.3), n, check_aliasing=True)
     whole = simulate(lambda node: naive(node, randn(d, seed=node.rank), 0.3), n, FREE)
     assert all(torch.equal(each, whole[0]) for each in found)
@@ -200,5 +200,5 @@ def test_equal_links_need_no_pieces():
 
 
 def test_messages_are_spread_over_the_given_time():
-    paced = partial(_streamed.load_balanced, shares=[0.5, 0.25, 0.25], pieces=20, seconds=3.0)
+    paced = partial(streamed_module.load_balanced, shares=[0.5, 0.25, 0.25], pieces=20, seconds=3.0)
     assert took(paced, FREE, 3, 8000) == pytest.approx(3.0, rel=0.1)

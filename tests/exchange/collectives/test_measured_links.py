@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from quorate.core.cluster import Cluster, Exceptional
-from quorate.exchange.collectives._measured_links import level_rates, measure_links
+from quorate.exchange.collectives.common.measured_links import level_rates, measure_links
 from quorate.exchange.collectives.load_balanced import load_balanced
 from tests.tiny import FREE, randn, simulate
 

@@ -8,20 +8,20 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.core._flat_views import materialize
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.flat_views import materialize
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange._named_buckets import bucket_layout
-from quorate.exchange.codecs._properties import load_cpu_kernels
+from quorate.exchange.codecs.common.properties import load_cpu_kernels
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.sampled_k import SampledK
-from quorate.exchange.encoding import _cpu_kernels
+from quorate.exchange.encoding import cpu_kernels
 from quorate.exchange.exchange import Exchange
-from quorate.loops.script._model_views import ParametersView
-from quorate.programs._local_steps.change_buckets import ChangeBucket, CompiledBucket, make_bucket
+from quorate.exchange.named_buckets import bucket_layout
+from quorate.loops.script.model_views import ParametersView
+from quorate.programs.local_steps.change_buckets import ChangeBucket, CompiledBucket, make_bucket
 from tests.tiny import randn
 
 pytestmark = pytest.mark.integration  # Numba compiles
@@ -34,15 +34,15 @@ QUANTIZERS = (Int2(), Int2(8), Int4(), Int4(8), Int8(), Int8(24))
 @pytest.fixture(autouse=True)
 def _unloaded(monkeypatch):
     pytest.importorskip("numba", reason="needs `pip install -e '.[kernels]'`")
-    monkeypatch.setattr(_cpu_kernels, "_loops", None)
+    monkeypatch.setattr(cpu_kernels, "_loops", None)
 
 
 @contextmanager
 def compiled():
-    _cpu_kernels.load()
-    assert _cpu_kernels.usable(torch.zeros(1))
+    cpu_kernels.load()
+    assert cpu_kernels.usable(torch.zeros(1))
     yield
-    _cpu_kernels._loops = None
+    cpu_kernels._loops = None
 
 
 def draw(length, seed):
@@ -166,4 +166,4 @@ def test_a_change_that_is_not_finite_is_refused_with_its_parameter():
 )
 def test_kernels_are_loaded_only_where_they_pay(codec, length, loads):
     load_cpu_kernels(codec, torch.empty(length))
-    assert _cpu_kernels.usable(torch.zeros(1)) == loads
+    assert cpu_kernels.usable(torch.zeros(1)) == loads

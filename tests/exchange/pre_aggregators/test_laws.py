@@ -13,7 +13,7 @@ from quorate.core import registry
 from quorate.core.errors import RunError
 from quorate.core.prng import Rand
 from quorate.exchange.aggregators import configured_f, runtime_arguments
-from quorate.exchange.aggregators._cache_blocks import BLOCK
+from quorate.exchange.aggregators.common.cache_blocks import BLOCK
 from tests.exchange.aggregators.robust import FORGERIES, PRE, attacked_updates, examples, pre_rule
 from tests.threads import on_threads
 from tests.tiny import randn

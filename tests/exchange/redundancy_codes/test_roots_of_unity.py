@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.exchange.redundancy_codes import _roots_of_unity
+from quorate.exchange.redundancy_codes.common import roots_of_unity
 
 SHAPES = [(3, 1), (4, 1), (9, 1), (9, 4), (10, 3), (15, 2), (16, 5), (21, 5), (45, 1), (45, 3), (45, 5), (45, 8)]
 
@@ -28,7 +28,7 @@ def waves(n, frequencies):
 @pytest.mark.slow
 @circles
 def test_weights_are_the_unique_solution_that_is_zero_where_a_batch_is_not_computed(n, s, real):
-    weights, held_by = _roots_of_unity.weights(n, s, real), _roots_of_unity.holders(n, s)
+    weights, held_by = roots_of_unity.weights(n, s, real), roots_of_unity.holders(n, s)
     first = -(n - 2 * s - 1) // 2 if real else 0
     span = waves(n, list(range(first, first + n - 2 * s)))
     for batch in range(n):
@@ -44,7 +44,7 @@ def test_weights_are_the_unique_solution_that_is_zero_where_a_batch_is_not_compu
 @pytest.mark.integration
 @circles
 def test_weights_are_small_and_sum_to_one(n, s, real):
-    weights = _roots_of_unity.weights(n, s, real)
+    weights = roots_of_unity.weights(n, s, real)
     ones = torch.ones(n, dtype=weights.dtype)
     torch.testing.assert_close(weights.sum(0), ones)
     torch.testing.assert_close(weights.sum(1), ones)
@@ -56,9 +56,9 @@ def test_weights_are_small_and_sum_to_one(n, s, real):
 @pytest.mark.integration
 def test_batches_on_neighbouring_nodes_would_make_large_weights(monkeypatch):
     monkeypatch.setattr(
-        _roots_of_unity, "holders", lambda n, s: [[(j + t) % n for t in range(2 * s + 1)] for j in range(n)]
+        roots_of_unity, "holders", lambda n, s: [[(j + t) % n for t in range(2 * s + 1)] for j in range(n)]
     )
-    assert _roots_of_unity.weights.__wrapped__(45, 5, False).abs().max() > 1e3
+    assert roots_of_unity.weights.__wrapped__(45, 5, False).abs().max() > 1e3
 
 
 @pytest.mark.slow
@@ -68,8 +68,8 @@ def test_batches_on_neighbouring_nodes_would_make_large_weights(monkeypatch):
 def test_parity_checks_are_zero_for_honest_results_and_detect_all_errors(n, s, real, data):
     excluded = data.draw(st.lists(st.integers(0, n - 1), max_size=s, unique=True), label="excluded")
     kept = [rank for rank in range(n) if rank not in excluded]
-    weights, span = _roots_of_unity.weights(n, s, real), _roots_of_unity.basis(n, s, real)
-    checks, moments = _roots_of_unity.checks(span, kept), _roots_of_unity.moments(n, s, real, kept)
+    weights, span = roots_of_unity.weights(n, s, real), roots_of_unity.basis(n, s, real)
+    checks, moments = roots_of_unity.checks(span, kept), roots_of_unity.moments(n, s, real, kept)
     assert len(checks) == len(moments) == 2 * s - len(excluded)
     for rows in (checks, moments):
         assert (rows @ weights[kept].to(rows.dtype)).abs().max() < 1e-10 * max(1, rows.abs().max())
@@ -86,15 +86,15 @@ def test_parity_checks_are_zero_for_honest_results_and_detect_all_errors(n, s, r
 def test_the_mean_of_all_follows_from_the_remaining_results(n, s, real, data):
     excluded = data.draw(st.lists(st.integers(0, n - 1), max_size=s, unique=True), label="excluded")
     kept = [rank for rank in range(n) if rank not in excluded]
-    weights, span = _roots_of_unity.weights(n, s, real), _roots_of_unity.basis(n, s, real)
-    weights_of_mean = _roots_of_unity.combination(span, kept, torch.full((n,), 1 / n, dtype=torch.float64))
+    weights, span = roots_of_unity.weights(n, s, real), roots_of_unity.basis(n, s, real)
+    weights_of_mean = roots_of_unity.combination(span, kept, torch.full((n,), 1 / n, dtype=torch.float64))
     assert (weights_of_mean @ weights[kept] - 1 / n).abs().max() < 1e-9
 
 
 @circles
 def test_moments_are_powers_of_the_nodes(n, s, real):
     kept = list(range(s, n))
-    moments, node = _roots_of_unity.moments(n, s, real, kept), _roots_of_unity.nodes(n)[kept]
+    moments, node = roots_of_unity.moments(n, s, real, kept), roots_of_unity.nodes(n)[kept]
     for row in range(1, s):
         torch.testing.assert_close(moments[row], moments[0] * node**-row, rtol=1e-8, atol=1e-10)
     assert moments[0].abs().min() > 1e-9 if s else True

@@ -23,7 +23,7 @@ from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.gpus import destroy_process_group
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
-from quorate.exchange.codecs._sparsifier import Sparsifier
+from quorate.exchange.codecs.common.sparsifier import Sparsifier
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.top_k import TopK

@@ -8,7 +8,7 @@ from torch import nn
 
 from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
-from quorate.federated.algorithms._personal_layers import gather_slices, scatter_slices
+from quorate.federated.algorithms.common.personal_layers import gather_slices, scatter_slices
 from quorate.federated.algorithms.fed_per import FedPer
 from tests.tiny import randn
 

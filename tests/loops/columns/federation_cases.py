@@ -12,9 +12,9 @@ import torch
 from torch import nn
 
 import quorate
-from quorate.loops._federation.preparation import client, server
+from quorate.loops.federation.preparation import client, server
 from quorate.network.identity import provisioning
-from quorate.privacy.secure_aggregation._vaults import identity
+from quorate.privacy.secure_aggregation.common.vaults import identity
 from tests.commands import until
 from tests.integrations.launch import run_cases
 from tests.loops.columns.tables import COLUMNS, RARE, make_table, require_pooled_result

@@ -12,12 +12,12 @@ import torch
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops._columns import exact, noisy
-from quorate.loops._columns.prepared import Preparation
-from quorate.loops._columns.request import read_request
-from quorate.loops._columns.tables import Table
-from quorate.loops._columns.terms import Categories, Count, keep_frequent, read_columns
-from quorate.loops._federation.preparation import category_table
+from quorate.loops.columns import exact, noisy
+from quorate.loops.columns.prepared import Preparation
+from quorate.loops.columns.request import read_request
+from quorate.loops.columns.tables import Table
+from quorate.loops.columns.terms import Categories, Count, keep_frequent, read_columns
+from quorate.loops.federation.preparation import category_table
 from tests.loops.columns.tables import COLUMNS, make_table, require_pooled_result
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*too rare or unknown")

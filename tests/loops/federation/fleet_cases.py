@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 import quorate
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.loops._federation.server import enrolment, storage
+from quorate.loops.federation.server import enrolment, storage
 from quorate.network.identity import provisioning
 from tests.commands import until
 from tests.integrations.launch import run_cases

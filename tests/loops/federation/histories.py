@@ -15,9 +15,9 @@ from torch import nn
 import quorate
 from quorate.core import registry
 from quorate.core.errors import RecipeError
-from quorate.loops._federation.setup import Settings
-from quorate.programs._rounds.messages import PARAMETERS, compute_crc
-from quorate.programs._rounds.outer_model import OuterModel
+from quorate.loops.federation.setup import Settings
+from quorate.programs.rounds.messages import PARAMETERS, compute_crc
+from quorate.programs.rounds.outer_model import OuterModel
 
 ALL_CASES = bool(os.environ.get("QUORATE_ALL_CASES"))
 ON_PROCESSES = range(10 if ALL_CASES else 3)

@@ -19,7 +19,7 @@ from torch import nn
 from quorate.cli.commands import main
 from quorate.core.errors import QuorateWarning
 from quorate.core.jsonl import read_lines
-from quorate.loops._federation import wire
+from quorate.loops.federation import wire
 from quorate.network.identity import provisioning
 from tests.commands import until
 

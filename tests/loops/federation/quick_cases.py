@@ -16,7 +16,7 @@ from torch import nn
 import quorate
 from quorate.core.errors import QuorateError
 from quorate.engines.grpc import protocol, questions
-from quorate.loops._federation import wire
+from quorate.loops.federation import wire
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity
 from tests import emulated_gpu

@@ -17,10 +17,10 @@ from torch.utils._pytree import tree_leaves
 
 import quorate
 from quorate.core.errors import RunError
-from quorate.loops._federation import spool
-from quorate.loops._federation.worker.shards import shard, waves
-from quorate.programs._local_steps import change_buckets
-from quorate.programs._rounds import coding
+from quorate.loops.federation import spool
+from quorate.loops.federation.member.shards import shard, waves
+from quorate.programs.local_steps import change_buckets
+from quorate.programs.rounds import coding
 from tests.integrations.launch import run_cases
 from tests.loops.federation.machines import Federation, require_same
 from tests.loops.federation.node_cases import assemble, start_node

@@ -19,10 +19,10 @@ from safetensors.torch import load_file
 from torch import nn
 
 import quorate
-from quorate.loops._federation.worker import departure, preemption
+from quorate.loops.federation.worker import departure, preemption
 from quorate.network.identity import provisioning
-from quorate.programs._rounds import server
-from quorate.programs._rounds.messages import compute_crc
+from quorate.programs.rounds import server
+from quorate.programs.rounds.messages import compute_crc
 from tests.commands import until
 from tests.integrations.launch import run_cases
 from tests.loops.federation.histories import ALL_CASES

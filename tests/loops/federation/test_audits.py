@@ -17,11 +17,11 @@ from quorate import proofs
 from quorate.core.errors import QuorateError
 from quorate.core.keys import Signer, Unsealer
 from quorate.core.prng import Rand
-from quorate.loops._federation.audits import draws, packer
-from quorate.loops._federation.audits.auditor import Auditor
-from quorate.loops._federation.audits.packer import AuditedPacker
-from quorate.loops._federation.server.guarded import find_role_problem
-from quorate.programs._rounds.messages import Hello, Packet, Reply
+from quorate.loops.federation.audits import draws, packer
+from quorate.loops.federation.audits.auditor import Auditor
+from quorate.loops.federation.audits.packer import AuditedPacker
+from quorate.loops.federation.server.guarded import find_role_problem
+from quorate.programs.rounds.messages import Hello, Packet, Reply
 from quorate.runs.federation.auditor import AuditedClient
 from tests.integrations.launch import require_cases_pass
 from tests.loops.federation.audited import (

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import quorate
-from quorate.programs._rounds.messages import Pace
+from quorate.programs.rounds.messages import Pace
 from tests.loops.federation.scripts import count_up
 
 ENTRIES = 8 * 1024
@@ -83,7 +83,7 @@ def test_the_choice_follows_a_slow_link_that_joins_and_leaves(world):
 @pytest.fixture(autouse=True)
 def take_differences_for_noise(monkeypatch):
     """These tests give each worker a constant gradient, which stands for noise with a known agreement."""
-    monkeypatch.setattr("quorate.programs._rounds.different_data.find_skew", lambda *_: 0.0)
+    monkeypatch.setattr("quorate.programs.rounds.different_data.find_skew", lambda *_: 0.0)
 
 
 def train_own_entries(machine, kind, steps=60, shared_from=None, **settings):

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.programs._rounds.messages import Pace
-from quorate.programs._rounds.rates import Rates, Round
+from quorate.programs.rounds.messages import Pace
+from quorate.programs.rounds.rates import Rates, Round
 
 
 def test_equally_fast_workers_count_by_their_batch_sizes():

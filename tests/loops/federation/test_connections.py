@@ -15,26 +15,26 @@ import torch
 from quorate.core.errors import Stopped
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.loops._federation import session, wire
-from quorate.loops._federation.greeting import make_greeting
-from quorate.loops._federation.naming import Naming
-from quorate.loops._federation.server import connections, rounds, storage
-from quorate.loops._federation.server.recorded import read_recorded
-from quorate.loops._federation.server.rounds import Rounds
-from quorate.loops._federation.server.run_identity import RunIdentity
-from quorate.loops._federation.server.server import _create_folder, _describe_status, _train
-from quorate.loops._federation.server.steering import rewind
-from quorate.loops._federation.server.storage import load_run
-from quorate.loops._federation.session import Session
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops.federation import session, wire
+from quorate.loops.federation.greeting import make_greeting
+from quorate.loops.federation.member.model_parts import ModelParts
+from quorate.loops.federation.naming import Naming
+from quorate.loops.federation.server import connections, rounds, storage
+from quorate.loops.federation.server.recorded import read_recorded
+from quorate.loops.federation.server.rounds import Rounds
+from quorate.loops.federation.server.run_identity import RunIdentity
+from quorate.loops.federation.server.server import _create_folder, _describe_status, _train
+from quorate.loops.federation.server.steering import rewind
+from quorate.loops.federation.server.storage import load_run
+from quorate.loops.federation.session import Session
+from quorate.loops.federation.setup import Settings
 from quorate.network.frames import frame, unframe
-from quorate.programs._rounds.coding import as_messages
-from quorate.programs._rounds.messages import Farewell, Hello, Packet, Report, Update, Upload
-from quorate.programs._rounds.outer_model import OuterModel
+from quorate.programs.rounds.coding import as_messages
+from quorate.programs.rounds.messages import Farewell, Hello, Packet, Report, Update, Upload
+from quorate.programs.rounds.outer_model import OuterModel
 from quorate.runs.federation.live_table import run_table
-from quorate.sites._loops_monitoring import watch_loops
-from quorate.sites.pages._loops import make_page
+from quorate.sites.loops_monitoring import watch_loops
+from quorate.sites.pages.loops import make_page
 from tests.loops.federation.scripts import create_plain
 
 
@@ -119,7 +119,7 @@ class Lab:
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     """Return a function that calls a coroutine with a `Lab`, stops the server, and returns the stored run."""
-    monkeypatch.setattr("quorate.programs._rounds.server.RETURN_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.programs.rounds.server.RETURN_SECONDS", 0.05)
     _create_folder(tmp_path)
 
     async def serve(function):
@@ -393,7 +393,7 @@ def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(ru
 
 
 def test_another_optimizer_is_shown_while_its_worker_is_connected(run, monkeypatch):
-    monkeypatch.setattr("quorate.loops._federation.setup.compare_optimizers", lambda run, own: "has Adam")
+    monkeypatch.setattr("quorate.loops.federation.setup.compare_optimizers", lambda run, own: "has Adam")
 
     async def test(lab):
         worker = await lab.join(0)

@@ -8,9 +8,9 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler
 
 from quorate.core.prng import Rand
-from quorate.loops._federation.worker import draws
-from quorate.loops.script._script_objects import ScriptObjects
-from quorate.loops.script._seeds import list_seeds
+from quorate.loops.federation.worker import draws
+from quorate.loops.script.script_objects import ScriptObjects
+from quorate.loops.script.seeds import list_seeds
 from tests.loops.federation.scripts import count_up
 
 DATA = range(100)

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from quorate.core.errors import RunError
-from quorate.loops._federation.server.earlier_models import EarlierModels
-from quorate.programs._rounds.messages import Pace
-from quorate.programs._rounds.record import Record
+from quorate.loops.federation.server.earlier_models import EarlierModels
+from quorate.programs.rounds.messages import Pace
+from quorate.programs.rounds.record import Record
 
 
 def keep(earlier, steps, total, seconds=0.0, **fields):

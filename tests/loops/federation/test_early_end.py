@@ -9,8 +9,8 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate.core.errors import QuorateWarning
-from quorate.loops._source import search
-from quorate.programs._rounds.messages import PARAMETERS
+from quorate.loops.source import search
+from quorate.programs.rounds.messages import PARAMETERS
 
 MASKED = {"secure_aggregation": True, "workers": 3}
 

@@ -6,10 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.loops._federation.server import enrolment
-from quorate.loops._federation.wire import Enrolled, Enrolment
+from quorate.loops.federation.server import enrolment
+from quorate.loops.federation.wire import Enrolled, Enrolment
 from quorate.network.identity import client_registry, provisioning, x509
-from quorate.network.identity._shared_secrets import (
+from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
+from quorate.network.identity.shared_secrets import (
     NoPlace,
     create_secret,
     enrol_member,
@@ -17,7 +18,6 @@ from quorate.network.identity._shared_secrets import (
     restore_member,
     withdraw_secret,
 )
-from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 from tests.loops.federation.server.stand_ins import Clock
 
 

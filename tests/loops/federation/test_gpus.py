@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import quorate
-from quorate.loops._federation.worker import gpu as gpu_module
-from quorate.programs._local_steps import change_buckets, fragments
+from quorate.loops.federation.worker import gpu as gpu_module
+from quorate.programs.local_steps import change_buckets, fragments
 from tests import emulated_gpu
 from tests.emulated_gpu import streams
 from tests.loops.federation.machines import create, make_batch, require_same, take_step

@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 
 import quorate
 from quorate.core.errors import RunError
-from quorate.programs._rounds.outliers import Outliers, Size
+from quorate.programs.rounds.outliers import Outliers, Size
 from tests.loops.federation import histories
 from tests.loops.federation.scripts import count_up
 from tests.loops.federation.virtual import World

@@ -3,9 +3,9 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.loops._federation.worker.invitation import read_invitation
+from quorate.loops.federation.member.invitation import read_invitation
 from quorate.network.identity import provisioning
-from quorate.network.identity._shared_secrets import create_secret
+from quorate.network.identity.shared_secrets import create_secret
 
 
 @pytest.fixture(params=[True, False], ids=["secret", "own"])

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.exchange.encoding import _cpu_kernels
-from quorate.programs._rounds import coding, history
+from quorate.exchange.encoding import cpu_kernels
+from quorate.programs.rounds import coding, history
 from tests.loops.federation.machines import create, require_same
 from tests.loops.federation.scripts import count_up, train
 from tests.loops.federation.virtual import World
@@ -29,12 +29,12 @@ def test_buckets_and_compiled_kernels_change_no_bit_of_diloco(monkeypatch, setti
             world.start(train, number, **own, **settings)
         return world.run(), len(world.server._coding.get_fragment(0, is_up=True).buckets)
 
-    monkeypatch.setattr(_cpu_kernels, "_loops", None)
+    monkeypatch.setattr(cpu_kernels, "_loops", None)
     whole, buckets = run()
     assert buckets == 1
     monkeypatch.setattr(coding, "BUCKET", 50)
-    monkeypatch.setattr("quorate.loops.script._model_views._LONG", 32)
-    _cpu_kernels.load()
+    monkeypatch.setattr("quorate.loops.script.model_views._LONG", 32)
+    cpu_kernels.load()
     divided, buckets = run()
     assert buckets > 2
     require_same([*whole, *divided])

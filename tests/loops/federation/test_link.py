@@ -11,15 +11,15 @@ from types import SimpleNamespace
 import pytest
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc import _reconnection, protocol
+from quorate.engines.grpc import protocol, reconnection
 from quorate.engines.grpc.connection import ServerUnreachable
 from quorate.engines.processes.coroutines import drive
-from quorate.loops._federation import session, wire
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker import link
-from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops.federation import session, wire
+from quorate.loops.federation.member import link
+from quorate.loops.federation.member.model_parts import ModelParts
+from quorate.loops.federation.setup import Settings
 from quorate.network.frames import frame, unframe
-from quorate.programs._rounds.messages import Farewell, Hello, Pace, Packet, Result, Update, Upload, WantsModel, Welcome
+from quorate.programs.rounds.messages import Farewell, Hello, Pace, Packet, Result, Update, Upload, WantsModel, Welcome
 from tests.loops.federation.scripts import create_plain
 
 PACE = Pace(period=1, fragments=2)
@@ -72,7 +72,7 @@ def calls(monkeypatch):
 
     monkeypatch.setattr(link, "open_relayed_stream", open_stream)
     monkeypatch.setattr(link, "TIMEOUTS", wire.TIMEOUTS.model_copy(update={"reconnect": 0.001, "keepalive": 1000.0}))
-    monkeypatch.setattr(_reconnection, "while_renewing", lambda coroutine, *_: coroutine)
+    monkeypatch.setattr(reconnection, "while_renewing", lambda coroutine, *_: coroutine)
     return opened
 
 

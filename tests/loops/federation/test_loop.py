@@ -8,7 +8,7 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops._federation.worker.loop import FederatedLoop
+from quorate.loops.federation.worker.loop import FederatedLoop
 from tests.integrations.launch import in_tiers, require_cases_pass
 from tests.loops.federation import machines
 from tests.loops.federation.machines import create, make_batch, require_same, take_step

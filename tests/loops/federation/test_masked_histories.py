@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from quorate.loops._federation.masks import packer
-from quorate.loops._federation.masks.holder import Holder
-from quorate.loops._federation.masks.unmasking import Unmasking
-from quorate.programs._rounds.messages import PARAMETERS, Reply, Update, Upload
+from quorate.loops.federation.masks import packer
+from quorate.loops.federation.masks.holder import Holder
+from quorate.loops.federation.masks.unmasking import Unmasking
+from quorate.programs.rounds.messages import PARAMETERS, Reply, Update, Upload
 from tests.loops.federation import histories
 from tests.loops.federation.virtual import World
 from tests.loops.federation.virtual_fleet import SECONDS, Fleet

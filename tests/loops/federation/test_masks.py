@@ -12,14 +12,14 @@ import quorate
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.keys import Signer
 from quorate.core.messages import Ragged
-from quorate.loops._federation.masks import holder
-from quorate.loops._federation.masks.holder import Holder, add_masks
-from quorate.loops._federation.masks.unmasking import Committee, find_key_problem
-from quorate.loops._federation.questions import write_bytes
-from quorate.loops._federation.setup import Settings
+from quorate.loops.federation.masks import holder
+from quorate.loops.federation.masks.holder import Holder, add_masks
+from quorate.loops.federation.masks.unmasking import Committee, find_key_problem
+from quorate.loops.federation.questions import write_bytes
+from quorate.loops.federation.setup import Settings
 from quorate.privacy.secure_aggregation import Refused
-from quorate.programs._rounds.messages import Hello, Packet, Update, Upload, WantsModel
-from quorate.programs._rounds.server import Server
+from quorate.programs.rounds.messages import Hello, Packet, Update, Upload, WantsModel
+from quorate.programs.rounds.server import Server
 from tests.loops.federation import virtual
 from tests.loops.federation.machines import create, make_batch, require_same, take_step, train_by_hand
 from tests.loops.federation.virtual import make_keys
@@ -187,7 +187,7 @@ def test_an_upload_with_a_damaged_envelope_is_named_and_the_others_go_on(world):
 def test_pinned_workers_send_nothing_to_a_server_that_admits_a_stranger(world, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     keys = make_keys(5)
-    monkeypatch.setattr("quorate.loops._federation.setup.Setup.describe_difference", lambda *_: None)
+    monkeypatch.setattr("quorate.loops.federation.setup.Setup.describe_difference", lambda *_: None)
     world.heard = []
     for number in range(3):
         world.start(train, number, members=[*keys[:2], keys[4]] if number < 2 else None)

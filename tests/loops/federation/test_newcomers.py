@@ -16,15 +16,15 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate.core.prng import Rand
-from quorate.loops._federation.wire import Rejected
-from quorate.loops._federation.worker import draws
-from quorate.loops._federation.worker.preemption import Preemption
-from quorate.loops._source import search
-from quorate.loops.script._script_objects import ScriptObjects
-from quorate.loops.script._seeds import list_seeds
-from quorate.programs._rounds.member import Member
-from quorate.programs._rounds.messages import Cursor, Hello
-from quorate.programs._rounds.shares import Shares
+from quorate.loops.federation.wire import Rejected
+from quorate.loops.federation.worker import draws
+from quorate.loops.federation.worker.preemption import Preemption
+from quorate.loops.script.script_objects import ScriptObjects
+from quorate.loops.script.seeds import list_seeds
+from quorate.loops.source import search
+from quorate.programs.rounds.member import Member
+from quorate.programs.rounds.messages import Cursor, Hello
+from quorate.programs.rounds.shares import Shares
 from tests.loops.federation.machines import require_same
 from tests.loops.federation.scripts import count_up
 

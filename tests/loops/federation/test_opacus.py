@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops._federation.worker import opacus as ours
+from quorate.loops.federation.worker import opacus as ours
 from tests.loops.federation.virtual import World
 
 opacus = pytest.importorskip("opacus")

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.optim import Adam, AdamW
 
-from quorate.loops._federation.optimizers import compare_optimizers, describe_optimizers, is_adam
+from quorate.loops.federation.optimizers import compare_optimizers, describe_optimizers, is_adam
 
 
 def create(kind=Adam, second=None, **settings):

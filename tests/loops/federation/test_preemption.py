@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from quorate.loops._federation.worker import preemption
+from quorate.loops.federation.worker import preemption
 
 SCRIPT = """
 import contextlib, os, signal, sys, time

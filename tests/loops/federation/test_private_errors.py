@@ -9,8 +9,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.loops._federation.masks.holder import Holder
-from quorate.programs._rounds.messages import Farewell, Hello, Reply, Update, Upload, WantsModel, dump_header
+from quorate.loops.federation.masks.holder import Holder
+from quorate.programs.rounds.messages import Farewell, Hello, Reply, Update, Upload, WantsModel, dump_header
 from tests.loops.federation.virtual import World
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::quorate.core.errors.QuorateWarning")

@@ -7,20 +7,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.cli import _loops, federation, runs
+from quorate.cli import federation, loops, runs
 from quorate.core.jsonl import read_lines
-from quorate.engines.grpc._training_status import TrainingStatus
-from quorate.loops._federation.server import progress
-from quorate.loops._federation.server.connections import Traffic, _Writer
-from quorate.loops._federation.server.recorded import read_killed_status, record_rewind
-from quorate.loops._federation.server.server import _create_folder
-from quorate.loops._federation.server.speedometer import Speedometer
-from quorate.loops._federation.server.storage import Saved
-from quorate.programs._rounds.messages import Pace, Report, Schedule
-from quorate.programs._rounds.record import Record
+from quorate.engines.grpc.training_status import TrainingStatus
+from quorate.loops.federation.server import progress
+from quorate.loops.federation.server.connections import Traffic, _Writer
+from quorate.loops.federation.server.recorded import read_killed_status, record_rewind
+from quorate.loops.federation.server.server import _create_folder
+from quorate.loops.federation.server.speedometer import Speedometer
+from quorate.loops.federation.server.storage import Saved
+from quorate.programs.rounds.messages import Pace, Report, Schedule
+from quorate.programs.rounds.record import Record
 from quorate.runs import run_folder
 from quorate.runs.trackers import mlflow
-from quorate.runs.trackers._names import Names
+from quorate.runs.trackers.names import Names
 
 STEPS = 400
 
@@ -165,7 +165,7 @@ def test_resume_serves_what_the_run_did_unless_it_gets_another_address(run, monk
     monkeypatch.setattr("quorate.sites.pages.server.serve_page", lambda *_: nullcontext())
     monkeypatch.setattr("quorate.sites.monitoring.serve_monitoring", lambda *_: nullcontext())
     monkeypatch.setattr(federation, "_serve_loops", lambda *_, as_json, **named: served.append(list(named.values())))
-    with _loops.show_run(run.where, "1", "2", ["name"], print, print):
+    with loops.show_run(run.where, "1", "2", ["name"], print, print):
         run_folder.update(run.where, {"identity": "net", "ports": {}})
     runs.resume(run.where)
     runs.resume(run.where, page="3")

@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.loops._federation.questions import Questions, read_bytes, run_together, write_bytes
-from quorate.programs._rounds.messages import InvalidMessage, Packet, Question, Reply
+from quorate.loops.federation.questions import Questions, read_bytes, run_together, write_bytes
+from quorate.programs.rounds.messages import InvalidMessage, Packet, Question, Reply
 
 WAITS = object()
 

@@ -11,11 +11,11 @@ import torch
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops import _log
-from quorate.loops._federation.server.measures import Measures, split_line
-from quorate.loops._federation.server.recorded import Recorded
-from quorate.loops._federation.worker.reports import Reports
-from quorate.programs._rounds.messages import Report, Update
+from quorate.loops import log
+from quorate.loops.federation.server.measures import Measures, split_line
+from quorate.loops.federation.server.recorded import Recorded
+from quorate.loops.federation.worker.reports import Reports
+from quorate.programs.rounds.messages import Report, Update
 from tests.loops.federation.machines import create, make_batch, take_step
 
 
@@ -139,13 +139,13 @@ def test_only_the_first_log_after_a_federations_end_gets_a_warning(world):
 
 def test_a_frameworks_value_arrives_or_gets_one_warning(monkeypatch):
     received = {}
-    monkeypatch.setattr(_log, "RECEIVERS", [received.update])
-    monkeypatch.setattr(_log, "_DROPPED", set())
+    monkeypatch.setattr(log, "RECEIVERS", [received.update])
+    monkeypatch.setattr(log, "_DROPPED", set())
     usual = {"Acc@1": np.array([0.5]), "mAP@0.5:0.95": np.float32(2), "top-5 (%)": np.True_, "损失": 3}
     values = usual | {"by class": [1, 2], "x" * 65: 1, "absent": None}
     with pytest.warns(QuorateWarning, match="does not show") as caught:
-        _log.log_numbers(values)
-    _log.log_numbers(values)
+        log.log_numbers(values)
+    log.log_numbers(values)
     assert len(caught) == 2
     assert list(map(float, received.values())) == [0.5, 2, 1, 3]
 

@@ -14,9 +14,9 @@ from safetensors.torch import load_file
 
 import quorate
 from quorate.core.errors import QuorateWarning, RunError
-from quorate.programs._rounds import rule
-from quorate.programs._rounds.messages import Call, InvalidMessage, Pace, Packet, Update, Upload, Welcome
-from quorate.programs._rounds.outer_model import OuterModel
+from quorate.programs.rounds import rule
+from quorate.programs.rounds.messages import Call, InvalidMessage, Pace, Packet, Update, Upload, Welcome
+from quorate.programs.rounds.outer_model import OuterModel
 from tests.loops.federation import machines
 from tests.loops.federation.machines import require_same
 from tests.loops.federation.scripts import count_up, train

@@ -6,9 +6,9 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.core.locks import lock_file
-from quorate.loops._federation.server import run_identity
-from quorate.loops._federation.server.run_identity import RunIdentity
-from quorate.loops._federation.wire import RunClaim
+from quorate.loops.federation.server import run_identity
+from quorate.loops.federation.server.run_identity import RunIdentity
+from quorate.loops.federation.wire import RunClaim
 from tests.loops.federation.server.stand_ins import Clock
 
 

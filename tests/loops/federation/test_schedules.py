@@ -10,9 +10,9 @@ from torch.optim import lr_scheduler
 
 import quorate
 from quorate.core.errors import QuorateWarning
-from quorate.loops._federation.server.storage import _read_pace
-from quorate.loops._federation.worker.schedules import Schedules
-from quorate.programs._rounds.messages import Schedule
+from quorate.loops.federation.server.storage import _read_pace
+from quorate.loops.federation.worker.schedules import Schedules
+from quorate.programs.rounds.messages import Schedule
 from tests.loops import habits
 
 pytestmark = pytest.mark.filterwarnings(

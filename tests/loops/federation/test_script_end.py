@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate.core.errors import QuorateWarning
-from quorate.loops._federation.worker.script_end import _Allowance, _Verdict
+from quorate.loops.federation.worker.script_end import _Allowance, _Verdict
 from tests.loops import habits
 
 pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with the same batch")

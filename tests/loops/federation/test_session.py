@@ -7,11 +7,11 @@ from contextlib import suppress
 import pytest
 import torch
 
-from quorate.loops._federation import session, wire
-from quorate.loops._federation.session import Session
-from quorate.loops._federation.wire import Alive, Head, Piece, Position
+from quorate.loops.federation import session, wire
+from quorate.loops.federation.session import Session
+from quorate.loops.federation.wire import Alive, Head, Piece, Position
 from quorate.network.frames import Spec, unframe
-from quorate.programs._rounds.messages import Call, Packet
+from quorate.programs.rounds.messages import Call, Packet
 from tests.loops.federation.server.stand_ins import Clock
 
 MODEL = 1 << 22

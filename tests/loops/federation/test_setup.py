@@ -9,10 +9,10 @@ from torch import nn
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.exchange.aggregators import configured_f
-from quorate.loops._federation.naming import Naming
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker.model_parts import ModelParts
-from quorate.programs._rounds.method import count_needed_updates
+from quorate.loops.federation.member.model_parts import ModelParts
+from quorate.loops.federation.naming import Naming
+from quorate.loops.federation.setup import Settings
+from quorate.programs.rounds.method import count_needed_updates
 from tests.loops.federation.machines import create
 from tests.loops.federation.server.stand_ins import AUDITED, MASKED, change, make_setup
 

@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from quorate.core.errors import RunError
-from quorate.loops._federation.spool import Spool
-from quorate.loops._federation.wire import Head, PacketReader, Piece, iterate_frames
+from quorate.loops.federation.spool import Spool
+from quorate.loops.federation.wire import Head, PacketReader, Piece, iterate_frames
 from quorate.network.frames import unframe
-from quorate.programs._rounds.messages import Packet, Upload
+from quorate.programs.rounds.messages import Packet, Upload
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the tests read /proc")
 

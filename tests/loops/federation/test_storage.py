@@ -13,10 +13,10 @@ import tests.released
 from quorate.core.errors import RunError
 from quorate.core.trees import flatten, map_tree
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.loops._federation.server import storage
-from quorate.loops._federation.server.earlier_models import EarlierModels
-from quorate.loops._federation.server.steering import export_model
-from quorate.loops._federation.server.storage import StateWriter, load_run
+from quorate.loops.federation.server import storage
+from quorate.loops.federation.server.earlier_models import EarlierModels
+from quorate.loops.federation.server.steering import export_model
+from quorate.loops.federation.server.storage import StateWriter, load_run
 from tests.loops.federation.server.stand_ins import make_saved
 
 RELEASED = Path(tests.released.__file__).with_name("v0_5")

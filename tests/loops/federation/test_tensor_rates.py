@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.loops._federation.worker.gpu import WorkerGpu
-from quorate.programs._rounds.coding import PendingMessages
+from quorate.loops.federation.worker.gpu import WorkerGpu
+from quorate.programs.rounds.coding import PendingMessages
 from tests import emulated_gpu
 from tests.emulated_gpu import streams
 from tests.loops.tensor_rates import STEPS, decay, train

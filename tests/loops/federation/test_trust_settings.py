@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import RecipeError
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.trust_settings import describe_protections
+from quorate.loops.federation.setup import Settings
+from quorate.loops.federation.trust_settings import describe_protections
 from tests.loops.federation.server.stand_ins import AUDITOR
 
 KEYS = tuple(each * 64 for each in "abcd")

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import quorate
-from quorate.programs._scaling import rule
+from quorate.programs.scaling import rule
 from tests.loops.federation.virtual import World, count_models
 from tests.loops.work.scripts import Noise
 
@@ -101,7 +101,7 @@ def fit_own_target(machine, federation):
 
 @pytest.mark.slow
 def test_gradients_are_not_shared_if_they_would_not_fit_into_the_free_memory(monkeypatch):
-    monkeypatch.setattr("quorate.programs._local_steps.skew.free_memory", lambda _: 7 * 4 * 512)
+    monkeypatch.setattr("quorate.programs.local_steps.skew.free_memory", lambda _: 7 * 4 * 512)
     world = World(monkeypatch)
     for number in range(3):
         world.start(fit_own_target, number, rate=2 * FOUR_BITS)

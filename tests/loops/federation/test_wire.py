@@ -3,10 +3,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.loops._federation import wire
-from quorate.loops._federation.wire import Head, PacketReader, Piece, iterate_frames
+from quorate.loops.federation import wire
+from quorate.loops.federation.wire import Head, PacketReader, Piece, iterate_frames
 from quorate.network.frames import MalformedMessage, Spec, unframe
-from quorate.programs._rounds.messages import Packet, Schedule, Update
+from quorate.programs.rounds.messages import Packet, Schedule, Update
 from tests.loops.federation.server.stand_ins import Clock
 
 UPDATE = Update(

@@ -18,14 +18,14 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from quorate.core.errors import RunError
 from quorate.core.trees import map_tree
-from quorate.loops._federation.parties.server import make_server
-from quorate.loops._federation.setup import to_worker
-from quorate.loops._federation.worker import connection, draws, transport
-from quorate.loops._federation.worker.invitation import Invitation
-from quorate.loops._log import RECEIVERS
-from quorate.loops._source import search
-from quorate.privacy.secure_aggregation._vaults import identity
-from quorate.programs._rounds.messages import Arrival, Packet, Question, Reply, State, Upload, Welcome
+from quorate.loops.federation.member.invitation import Invitation
+from quorate.loops.federation.server.parties import make_server
+from quorate.loops.federation.setup import to_worker
+from quorate.loops.federation.worker import connection, draws, transport
+from quorate.loops.log import RECEIVERS
+from quorate.loops.source import search
+from quorate.privacy.secure_aggregation.common.vaults import identity
+from quorate.programs.rounds.messages import Arrival, Packet, Question, Reply, State, Upload, Welcome
 
 
 class Killed(BaseException):

@@ -6,9 +6,9 @@ import itertools
 import shutil
 from pathlib import Path
 
-from quorate.loops._federation.server.run_identity import RunIdentity
-from quorate.loops._federation.server.speedometer import Speedometer
-from quorate.loops._federation.wire import RunClaim
+from quorate.loops.federation.server.run_identity import RunIdentity
+from quorate.loops.federation.server.speedometer import Speedometer
+from quorate.loops.federation.wire import RunClaim
 from tests.loops.federation.virtual import World
 
 _LOOK = 0.25  # seconds between two looks at the display

@@ -20,12 +20,12 @@ import quorate
 from quorate.core.errors import QuorateWarning, RunError
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.simulator.simulator import Simulator
-from quorate.exchange import _buckets
+from quorate.exchange import buckets
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.sign import Sign
 from quorate.exchange.exchange import Exchange
-from quorate.loops._node.replicas import Replicas
-from quorate.loops.group import _gradient_exchange
+from quorate.loops.group import gradient_exchange
+from quorate.loops.node.replicas import Replicas
 from quorate.programs.diloco import diloco
 from quorate.programs.local_sgd import local_sgd
 from quorate.training.optimizer import Optimizer
@@ -131,7 +131,7 @@ def train(compute, *program, model=None, before_step=None, after_step=None, **se
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5, weight_decay=0.1)
     context = quorate.distributed(model, optimizer, *program, **settings) if program else contextlib.nullcontext()
     counts = []
-    with context, mock.patch.object(_buckets.Buckets, "exchange", autospec=True, side_effect=EXCHANGE) as sent:
+    with context, mock.patch.object(buckets.Buckets, "exchange", autospec=True, side_effect=EXCHANGE) as sent:
         for step in range(STEPS):
             sent.reset_mock()
             optimizer.zero_grad()
@@ -149,7 +149,7 @@ def train(compute, *program, model=None, before_step=None, after_step=None, **se
     return flatten(model), counts
 
 
-EXCHANGE = _buckets.Buckets.exchange
+EXCHANGE = buckets.Buckets.exchange
 
 
 def check_gradients():
@@ -160,7 +160,7 @@ def check_gradients():
         found, counts = train(compute, "synchronous_sgd")
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-13, msg=compute.__name__)
         early, totals = zip(*counts, strict=True)
-        assert totals[0] > 4 * _buckets.WINDOW or not HAS_NETWORK  # a pair on one machine sums its own way
+        assert totals[0] > 4 * buckets.WINDOW or not HAS_NETWORK  # a pair on one machine sums its own way
         repeated = sum(total > totals[0] for total in totals)
         assert repeated == (HAS_NETWORK and compute in surprises), (compute, counts)
         if HAS_NETWORK and compute in (run_once, accumulate):
@@ -175,7 +175,7 @@ def check_buckets_follow_the_backward_pass():
     """Most buckets have left when the backward pass reaches the first layer, which the model declares last."""
     model = Net().double()
     seen = []
-    model.table.weight.register_hook(lambda _: seen.append(_buckets.Buckets.exchange.call_count))
+    model.table.weight.register_hook(lambda _: seen.append(buckets.Buckets.exchange.call_count))
     _, counts = train(run_once, "synchronous_sgd", model=model)
     assert seen[2] > 0.7 * counts[-1][1], (seen, counts)
 
@@ -207,7 +207,7 @@ def check_results_of_whole_updates():
         (run_once, "diloco", {"period": 1, "fragments": 3, "overlap": 2}),
     ):
         found, _ = train(compute, program, model=Net(norm=True), codec=codec, **settings)
-        with mock.patch.object(_buckets, "ENTRIES_PER_WORKER", 1 << 20):
+        with mock.patch.object(buckets, "ENTRIES_PER_WORKER", 1 << 20):
             whole, _ = train(compute, program, model=Net(norm=True), codec=codec, **settings)
         assert torch.equal(found, whole), (program, settings)
 
@@ -300,9 +300,9 @@ def check_divergence_is_named():
 def main():
     warnings.simplefilter("error", QuorateWarning)
     dist.init_process_group("gloo")
-    _buckets.ENTRIES_PER_WORKER = 1
-    _gradient_exchange._FIRST_SHARE = 1.0
-    _gradient_exchange._RESERVE = 1e9  # so that no count depends on a time
+    buckets.ENTRIES_PER_WORKER = 1
+    gradient_exchange._FIRST_SHARE = 1.0
+    gradient_exchange._RESERVE = 1e9  # so that no count depends on a time
     check_gradients()
     if HAS_NETWORK:
         check_buckets_follow_the_backward_pass()

@@ -6,7 +6,7 @@ from torch import nn
 
 from quorate import Overlap, group
 from quorate.exchange.codec_candidates import build_candidate
-from quorate.exchange.encoding import _cpu_kernels
+from quorate.exchange.encoding import cpu_kernels
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.sparse_collectives.reduce_scatter import reduce_scatter
 from tests.tiny import randn
@@ -33,11 +33,11 @@ if __name__ == "__main__":
     exchanges = [Exchange(build_candidate(name)) for name in ("int8", "int4", "int2", "sampled_k 0.02", "sampled_k")]
     exchanges.append(Exchange(build_candidate("int4"), sparse_collective=reduce_scatter))
     with group() as node:
-        _cpu_kernels.load()
-        assert _cpu_kernels.usable(torch.zeros(1))
+        cpu_kernels.load()
+        assert cpu_kernels.usable(torch.zeros(1))
         for exchange in exchanges:
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(_cpu_kernels, "_loops", None)
+                patch.setattr(cpu_kernels, "_loops", None)
                 expected = train(node, exchange)
             torch.testing.assert_close(train(node, exchange), expected, rtol=0, atol=0)
     print("passed")

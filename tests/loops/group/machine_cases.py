@@ -16,11 +16,11 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate.core.messages import Ragged
-from quorate.engines.processes._machine_node import MachineNode
 from quorate.engines.processes.coroutines import drive
+from quorate.engines.processes.machine_node import MachineNode
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.collectives.halving_doubling import halving_doubling
-from quorate.loops.group._joining import join_processes
+from quorate.loops.group.joining import join_processes
 from tests.gpu import plain
 from tests.integrations.launch import run_cases
 from tests.loops.transports import gather, join, on_slow_link

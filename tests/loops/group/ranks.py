@@ -14,19 +14,19 @@ import torch
 from torch import nn
 from torch.distributed.algorithms.join import Join
 
-from quorate.core._program_traits import Traits
 from quorate.core.global_generators import seed_all_temporarily
+from quorate.core.program_traits import Traits
 from quorate.engines.processes.coroutines import completed_work, drive
 from quorate.exchange.codec_candidates import build_candidate
 from quorate.exchange.exchange import Exchange
-from quorate.loops._node.replicas import Replicas
-from quorate.loops._source import search
-from quorate.loops.group import _replicated_model
+from quorate.loops.group import replicated_model
 from quorate.loops.group.training_loop import DistributedLoop
-from quorate.loops.script import _watched
+from quorate.loops.node.replicas import Replicas
+from quorate.loops.source import search
+from quorate.loops.step import watched
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
-from quorate.training._optimizer_trial import Behaviour
+from quorate.training.optimizer_trial import Behaviour
 from quorate.training.sync_periods.every import every
 
 ROUNDED = Exchange(codec=build_candidate("bf16"))
@@ -158,9 +158,9 @@ def run_ranks(script, size=2):
         turns.wake_next(rank)
 
     with pytest.MonkeyPatch.context() as patch, seed_all_temporarily(0):
-        patch.setattr(_replicated_model, "require_same_model", lambda model, node: None)
+        patch.setattr(replicated_model, "require_same_model", lambda model, node: None)
         patch.setattr(search, "_list_instances", lambda base: [])
-        patch.setattr(_watched, "try_optimizer", lambda optimizer: getattr(optimizer, "behaviour", Behaviour()))
+        patch.setattr(watched, "try_optimizer", lambda optimizer: getattr(optimizer, "behaviour", Behaviour()))
         for name in ("__enter__", "__exit__", "notify_join_context"):  # one rank may restore what another has patched
             patch.setattr(Join, name, vars(Join)[name])
         threads = [

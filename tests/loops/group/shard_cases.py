@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.loops.group._machine_mesh import make_machine_mesh
+from quorate.loops.group.machine_mesh import make_machine_mesh
 from tests.integrations.launch import run_cases
 from tests.loops.group.machine_cases import place_on
 from tests.loops.transports import gather, on_slow_link

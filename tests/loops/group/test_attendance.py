@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops._work.pauses import Pauses
+from quorate.loops.work.pauses import Pauses
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.loops.group.ranks import ROUNDED, Point, average_every, make_program, run_workers
 

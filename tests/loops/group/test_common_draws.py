@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import torch
 
-from quorate.loops.group._common_draws import CommonDraws
+from quorate.loops.group.common_draws import CommonDraws
 from tests.loops.group.ranks import run_ranks
 
 

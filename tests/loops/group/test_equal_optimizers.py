@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.loops.group._equal_optimizers import equalize_optimizer
+from quorate.loops.group.equal_optimizers import equalize_optimizer
 from tests.loops.group.ranks import run_ranks
 
 

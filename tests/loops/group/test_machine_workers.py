@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.engines.processes import _identity, _machine_node
-from quorate.engines.processes._machine_node import describe_machine, group_by_machine
+from quorate.engines.processes import identity, machine_node
+from quorate.engines.processes.machine_node import describe_machine, group_by_machine
 from tests.integrations.launch import require_cases_pass
 
 
@@ -30,7 +30,7 @@ def test_a_node_is_one_worker(tmp_path, module):
 def test_nodes_are_known_by_their_kernel_and_their_launcher(monkeypatch, kernels, hosts, variable, numbers, expected):
     descriptions = []
     for kernel, host, number in zip(kernels, hosts, numbers, strict=True):
-        for module in (_identity, _machine_node):
+        for module in (identity, machine_node):
             monkeypatch.setattr(module, "identify_kernel", kernel.lower)
         monkeypatch.setenv(variable, number)
         descriptions.append(describe_machine(SimpleNamespace(host=host)))

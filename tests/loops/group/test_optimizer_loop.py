@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.training._optimizer_trial import Behaviour
+from quorate.training.optimizer_trial import Behaviour
 from tests.loops.group.ranks import average_every, make_program, run_workers
 
 
@@ -66,7 +66,7 @@ def test_equal_replicas_are_compared_less_and_less_often(monkeypatch):
                 worker.step(13)
 
     compared = []
-    monkeypatch.setattr("quorate.loops.group._equal_replicas._STEPS_BETWEEN_COMPARISONS", 5)
+    monkeypatch.setattr("quorate.loops.group.equal_replicas._STEPS_BETWEEN_COMPARISONS", 5)
     run_workers(script, 1)
     assert compared == [2, 4, 8, 13]
 

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops.group import _transport, training_loop
-from quorate.loops.group._meetings import Meetings
+from quorate.loops.group import training_loop, transport
+from quorate.loops.group.meetings import Meetings
 from quorate.loops.group.training_loop import DistributedLoop, Driven
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.forked import as_torchrun
@@ -159,7 +159,7 @@ def test_a_process_that_saves_alone_gets_the_common_model_and_one_warning_for_ea
                 clock.monotonic = lambda: 27.0
 
     clock = SimpleNamespace(monotonic=float)
-    monkeypatch.setattr(_transport, "time", clock)
+    monkeypatch.setattr(transport, "time", clock)
     monkeypatch.setattr(training_loop, "time", clock)
     with pytest.warns(QuorateWarning, match="not all processes save after step 2") as caught:
         run_workers(script, 1)

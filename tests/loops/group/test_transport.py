@@ -12,17 +12,17 @@ from torch import nn
 from torch.distributed.algorithms.join import Join, Joinable
 from torch.nn.parallel import DistributedDataParallel
 
-from quorate.core._flat_views import materialize, write_slice
-from quorate.core._torch_internals import set_joining
 from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.flat_views import materialize, write_slice
 from quorate.core.prng import Rand
-from quorate.loops._step.gain import AveragedGain
-from quorate.loops.group import _collectives, _ddp_wrappers, _processes, _transport
-from quorate.loops.group._outside_state import OPEN_LOOPS
-from quorate.loops.group._program_adapter import LoopTraining
-from quorate.programs._scaling import constants
+from quorate.core.torch_internals import set_joining
+from quorate.loops.group import collectives, ddp_wrappers, processes, transport
+from quorate.loops.group.outside_state import OPEN_LOOPS
+from quorate.loops.group.program_adapter import LoopTraining
+from quorate.loops.step.gain import AveragedGain
+from quorate.programs.scaling import constants
 from quorate.programs.synchronous_sgd import synchronous_sgd
-from quorate.training._optimizer_trial import Behaviour, Compensation
+from quorate.training.optimizer_trial import Behaviour, Compensation
 from tests.loops.group.ranks import ROUNDED, Point, average_every, make_program, run_workers
 
 OWN_WEIGHTS = Behaviour(conflict="keeps master weights")
@@ -398,7 +398,7 @@ def test_sitting_out_passes_a_step_without_an_update():
 
 def test_only_the_scripts_collectives_are_counted_and_only_in_a_stream(monkeypatch):
     def script(worker):
-        monkeypatch.setattr(_collectives, "count_collectives", lambda _: worker.node.calls)
+        monkeypatch.setattr(collectives, "count_collectives", lambda _: worker.node.calls)
         with worker.open(make_program(chooses_strategy=True)) as loop:
             worker.loop._step.begin_clock()
             assert worker.transport.passes.count_collectives() is None
@@ -409,7 +409,7 @@ def test_only_the_scripts_collectives_are_counted_and_only_in_a_stream(monkeypat
             worker.node.all_reduce(torch.ones(1))
             loop.synchronize()
             assert worker.transport.passes.count_collectives() == before + 2
-            monkeypatch.setattr(_collectives, "count_collectives", lambda _: None)
+            monkeypatch.setattr(collectives, "count_collectives", lambda _: None)
             worker.step()
             assert worker.transport.passes.count_collectives() is None
 
@@ -418,7 +418,7 @@ def test_only_the_scripts_collectives_are_counted_and_only_in_a_stream(monkeypat
 
 def test_the_collectives_of_a_second_optimizer_are_not_the_scripts(monkeypatch):
     def script(worker):
-        monkeypatch.setattr(_collectives, "count_collectives", lambda _: worker.node.calls)
+        monkeypatch.setattr(collectives, "count_collectives", lambda _: worker.node.calls)
         optimizers = [torch.optim.SGD([each], lr=1.0, momentum=0.9) for each in worker.model.parameters()]
         with worker.open(make_program(chooses_strategy=True), optimizers):
             worker.loop._step.begin_clock()
@@ -441,7 +441,7 @@ def test_own_time_is_that_since_the_start_outside_all_programs(monkeypatch):
             return worker.transport.processes.now(), worker.transport.processes.read_own_seconds()
 
     clock = SimpleNamespace(monotonic=lambda: 100.0)
-    monkeypatch.setattr(_processes, "time", clock)
+    monkeypatch.setattr(processes, "time", clock)
     monkeypatch.setattr(LoopTraining, "program_seconds", 1.5)
     assert run_workers(script, 1) == [(10, 7)]
 
@@ -475,7 +475,7 @@ def test_only_wrappers_of_the_model_are_silenced_and_only_within_the_loop(monkey
     def script(worker):
         plain_enter = Join.__enter__
         earlier = Wrapper(worker.model)
-        monkeypatch.setattr(_ddp_wrappers, "find_ddp_wrappers", lambda model: [earlier])
+        monkeypatch.setattr(ddp_wrappers, "find_ddp_wrappers", lambda model: [earlier])
         with worker.open():
             wrappers = [earlier, Wrapper(nn.Sequential(worker.model, Point())), Wrapper(Point())]
             assert list_averaging(wrappers) == [False, False, True]
@@ -582,12 +582,12 @@ def test_a_sharded_model_needs_a_suitable_program_and_equal_shares(monkeypatch):
             with loop._save_on_any():
                 assert worker.transport.common.has_shown_mean
 
-    def shard(*arguments, plain=_transport.ReplicatedModel):
+    def shard(*arguments, plain=transport.ReplicatedModel):
         model = plain(*arguments)
         model.is_sharded = True
         return model
 
-    monkeypatch.setattr(_transport, "ReplicatedModel", shard)
+    monkeypatch.setattr(transport, "ReplicatedModel", shard)
     run_workers(script, 1)
 
 

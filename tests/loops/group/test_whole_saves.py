@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from quorate.loops.group._whole_saves import save_whole_files
+from quorate.loops.group.whole_saves import save_whole_files
 
 
 @pytest.fixture(autouse=True)

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from quorate.loops._losses import means
-from quorate.loops._losses.means import find_means
+from quorate.loops.losses import means
+from quorate.loops.losses.means import find_means
 
 WEIGHTS = torch.tensor([0.5, 2.0, 8.0])
 TARGETS = torch.tensor([[0, 1, 2, -100, -100], [2, 0, -100, -100, -100]])

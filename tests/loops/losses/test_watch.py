@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops._losses.watch import LossWatch
+from quorate.loops.losses.watch import LossWatch
 
 WORDS = 7
 LENGTHS = torch.tensor([6, 5, 1, 2, 0, 0, 3, 1])

@@ -5,8 +5,8 @@ import hashlib
 import pytest
 import torch
 
-from quorate.loops._node.replicas import compute_checksum
-from quorate.loops.script._pieces import cut_into_pieces, read_piece, write_piece
+from quorate.loops.node.replicas import compute_checksum
+from quorate.loops.script.pieces import cut_into_pieces, read_piece, write_piece
 
 
 @pytest.mark.parametrize("length", [1, 7, 20, 1000])

@@ -5,8 +5,8 @@ import torch
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.loops._parties.metrics import pool_within
-from quorate.loops._parties.party import Party
+from quorate.loops.parties.metrics import pool_within
+from quorate.loops.parties.party import Party
 
 pytestmark = pytest.mark.filterwarnings("ignore:`quorate.pool_metrics` returns")
 

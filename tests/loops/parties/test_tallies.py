@@ -7,8 +7,8 @@ import sys
 import pytest
 import torch
 
-from quorate.loops._parties.tallies import MOST_ROWS, add_tallies, decode, encode, make_tally
-from quorate.programs._rounds.messages import InvalidMessage
+from quorate.loops.parties.tallies import MOST_ROWS, add_tallies, decode, encode, make_tally
+from quorate.programs.rounds.messages import InvalidMessage
 
 
 def pool(parts, needs_all=False):

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import quorate
-from quorate.loops._federation.parties import meetings
+from quorate.loops.federation.parties import meetings
 from tests.commands import until
 from tests.integrations.launch import run_cases
 from tests.loops.federation.machines import Federation

@@ -12,8 +12,8 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
-from quorate.loops._federation.parties.adder import Adder
-from quorate.loops._privacy import noisy_gradients
+from quorate.loops.federation.parties.adder import Adder
+from quorate.loops.privacy import noisy_gradients
 
 INPUTS = 6
 DELTA = 1e-5

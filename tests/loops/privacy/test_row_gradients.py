@@ -12,8 +12,8 @@ from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import QuorateError
-from quorate.loops._privacy.batches import Draw
-from quorate.loops._privacy.row_gradients import RowGradients, require_supported_model
+from quorate.loops.privacy.batches import Draw
+from quorate.loops.privacy.row_gradients import RowGradients, require_supported_model
 
 ROWS = 6
 WEIGHTS = torch.tensor([0.2, 1.0, 5.0])

@@ -14,13 +14,13 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning, RunError
-from quorate.loops._federation.masks.unmasking import Unmasking
-from quorate.loops._federation.parties import meetings, terms
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.wire import RunClaim
-from quorate.loops._privacy import noisy_gradients
-from quorate.programs._rounds.averager import ServerAverager
-from quorate.programs._rounds.messages import Packet, Term, Total, Update
+from quorate.loops.federation.masks.unmasking import Unmasking
+from quorate.loops.federation.parties import meetings, terms
+from quorate.loops.federation.setup import Settings
+from quorate.loops.federation.wire import RunClaim
+from quorate.loops.privacy import noisy_gradients
+from quorate.programs.rounds.averager import ServerAverager
+from quorate.programs.rounds.messages import Packet, Term, Total, Update
 from tests.loops.privacy.runs import DELTA, make_rows, read_charges, start, train, watch_sums
 from tests.sites.officer.page_text import text_of
 

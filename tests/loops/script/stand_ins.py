@@ -8,11 +8,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from quorate.loops._parties.party import Party
-from quorate.loops._step.boost import RateFactors
-from quorate.loops._step.transport import Proposal
-from quorate.loops.script._watched import WatchedScript
-from quorate.training._optimizer_trial import Behaviour
+from quorate.loops.parties.party import Party
+from quorate.loops.step.boost import RateFactors
+from quorate.loops.step.transport import Proposal
+from quorate.loops.step.watched import WatchedScript
+from quorate.training.optimizer_trial import Behaviour
 
 
 def make_script(*behaviours):

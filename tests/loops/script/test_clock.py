@@ -5,8 +5,8 @@ import io
 import pytest
 import torch
 
-from quorate.loops.script._clock import Clock, Place, Share
-from quorate.programs._rounds.messages import Cursor
+from quorate.loops.script.clock import Clock, Place, Share
+from quorate.programs.rounds.messages import Cursor
 
 
 def run_clock(*gains):

@@ -10,8 +10,8 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from quorate.core.errors import QuorateWarning
-from quorate.loops._script_warnings import warn_in_script
-from quorate.loops.script._held_saves import HeldSaves
+from quorate.loops.script.held_saves import HeldSaves
+from quorate.loops.script_warnings import warn_in_script
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.loops.script._hooks import watch_optimizer_loads
+from quorate.loops.script.hooks import watch_optimizer_loads
 
 
 class WithoutHooks(torch.optim.SGD):

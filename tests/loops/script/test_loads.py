@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.loops.script import _loads
-from quorate.loops.script._loads import Loads
-from quorate.loops.script._shown_model import ShownModel
+from quorate.loops.script import loads as loads_module
+from quorate.loops.script.loads import Loads
+from quorate.loops.script.shown_model import ShownModel
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def test_a_load_into_the_models_own_state_dict_is_noticed(model, loads):
 
 
 def test_shards_in_the_models_own_state_dict_count_as_changed_but_equal_copies_do_not(model, loads, monkeypatch):
-    monkeypatch.setattr(_loads, "is_sharded", lambda _: True)
+    monkeypatch.setattr(loads_module, "is_sharded", lambda _: True)
     model.load_state_dict(model.state_dict() | {"2.weight": torch.ones(1)})
     assert loads.find_changed(1) == ["2.bias"]
 

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from quorate.core.errors import QuorateError
-from quorate.exchange._named_buckets import bucket_layout
-from quorate.loops.script._model_views import ParametersView
+from quorate.exchange.named_buckets import bucket_layout
+from quorate.loops.script.model_views import ParametersView
 
 
 def make_view(*tensors):

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.loops.script._rate_changes import find_rate_changes
+from quorate.loops.script.rate_changes import find_rate_changes
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.loops.script._same_batches import FirstBatch
+from quorate.loops.script.same_batches import FirstBatch
 
 
 def compare(batches, rank, gather):

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Subset
 
-from quorate.loops.script._same_data import is_split, summarize_contents
+from quorate.loops.script.same_data import is_split, summarize_contents
 
 DATA = [5, 6, 7]
 

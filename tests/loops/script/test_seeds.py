@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import torch
 
-from quorate.loops.script._script_objects import ScriptObjects
-from quorate.loops.script._seeds import list_seeds, read_seed, use_seed
+from quorate.loops.script.script_objects import ScriptObjects
+from quorate.loops.script.seeds import list_seeds, read_seed, use_seed
 
 KINDS = {
     "torch": lambda seed: torch.Generator().manual_seed(seed),

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.loops.script._shown_model import ShownModel
+from quorate.loops.script.shown_model import ShownModel
 
 
 @pytest.fixture

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import torch
 from torch import nn
 
-from quorate.loops.script._watched import WatchedScript
-from quorate.loops.script._wrappers import unwrap_model, unwrap_optimizers
+from quorate.loops.script.wrappers import unwrap_model, unwrap_optimizers
+from quorate.loops.step.watched import WatchedScript
 from tests.loops.script.stand_ins import DPOptimizer, Wrapper, make_script
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from quorate.core.errors import QuorateWarning
-from quorate.loops.script._writes import Writes
+from quorate.loops.script.writes import Writes
 
 
 class OnGpu(torch.Tensor):

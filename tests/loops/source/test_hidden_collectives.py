@@ -8,8 +8,8 @@ from types import ModuleType, SimpleNamespace
 import pytest
 import torch.distributed as dist
 
-from quorate.loops._source import hidden_collectives
-from quorate.loops._source.hidden_collectives import CallWatch
+from quorate.loops.source import hidden_collectives
+from quorate.loops.source.hidden_collectives import CallWatch
 from tests.loops.work.stand_ins import run_script
 
 SCRIPT = """

@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.loops._step.added_momentum import get_waiting_step
-from quorate.loops._step.boost import Boost, RateFactors
-from quorate.training._optimizer_trial import Behaviour
+from quorate.loops.step.added_momentum import get_waiting_step
+from quorate.loops.step.boost import Boost, RateFactors
+from quorate.training.optimizer_trial import Behaviour
 from tests.loops.script.stand_ins import RecordingTransport, make_script
 from tests.tiny import randn
 

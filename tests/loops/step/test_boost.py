@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 from quorate.core.errors import QuorateError
-from quorate.loops._step.boost import Boost, RateFactors
-from quorate.programs._scaling.clock import WorkClock
-from quorate.training._optimizer_trial import Behaviour, try_optimizer
+from quorate.loops.step.boost import Boost, RateFactors
+from quorate.programs.scaling.clock import WorkClock
+from quorate.training.optimizer_trial import Behaviour, try_optimizer
 from tests.loops import optimizers
 
 

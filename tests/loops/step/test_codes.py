@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from quorate.core.messages import size_in_bytes
-from quorate.loops._step import codes
-from quorate.programs._rounds.messages import InvalidMessage
+from quorate.loops.step import codes
+from quorate.programs.rounds.messages import InvalidMessage
 from tests.tiny import randn
 
 HOST = torch.device("cpu")

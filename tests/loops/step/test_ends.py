@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.loops._step.ends import StepEnds
+from quorate.loops.step.ends import StepEnds
 
 
 @pytest.mark.parametrize(

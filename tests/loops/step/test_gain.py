@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.loops._step.gain import AveragedGain
+from quorate.loops.step.gain import AveragedGain
 from tests.loops.group.ranks import run_ranks
 from tests.tiny import randn
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.loops._step.hooks import StepHooks
+from quorate.loops.step.hooks import StepHooks
 
 STEP = ["begin", "update", "restore", "script's hook", "end"]
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.loops._step import shared_rates
-from quorate.loops._step.shared_rates import SharedRates, follow_rates, queue_rates, read_rates
+from quorate.loops.step import shared_rates
+from quorate.loops.step.shared_rates import SharedRates, follow_rates, queue_rates, read_rates
 
 
 def test_rates_that_have_differed_once_are_compared_at_each_synchronisation():

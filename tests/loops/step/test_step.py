@@ -3,12 +3,12 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.core._shared_models import is_shared
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops._loop import Loop
-from quorate.loops._step.boost import RateFactors
-from quorate.loops._step.step import Step
-from quorate.training._optimizer_trial import Behaviour
+from quorate.core.shared_models import is_shared
+from quorate.loops.loop import Loop
+from quorate.loops.step.boost import RateFactors
+from quorate.loops.step.step import Step
+from quorate.training.optimizer_trial import Behaviour
 from tests.loops.script.stand_ins import RecordingTransport, make_script
 
 STEP = ["before 0", "after 0", "before 1", "after 1", "end"]

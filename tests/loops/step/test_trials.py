@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.loops._step.boost import Boost, RateFactors
-from quorate.loops._step.trials import GainTrials
-from quorate.loops.script._clock import Clock
-from quorate.training._optimizer_trial import Behaviour
-from quorate.training._step_response import StepResponse
+from quorate.loops.script.clock import Clock
+from quorate.loops.step.boost import Boost, RateFactors
+from quorate.loops.step.trials import GainTrials
+from quorate.training.optimizer_trial import Behaviour
+from quorate.training.step_response import StepResponse
 
 PLAIN = StepResponse(newest_shares=(1.0,))
 WITH_MOMENTUM = StepResponse(newest_shares=(0.1,))

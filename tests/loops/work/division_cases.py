@@ -17,9 +17,9 @@ import torch.distributed as dist
 import quorate
 from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
-from quorate.loops.group._processes import GroupProcesses
-from quorate.programs._auto import choice
-from quorate.programs._auto.handover import HandoverNode
+from quorate.loops.group.processes import GroupProcesses
+from quorate.programs.auto_choice import choice
+from quorate.programs.auto_choice.handover import HandoverNode
 from tests.integrations.launch import run_cases
 from tests.loops.transports import gather, join
 from tests.loops.work.accumulating_scripts import (
@@ -75,7 +75,7 @@ def set_link(patch, bits):
     patch.setattr(choice, "measure_links", measure_links)
     patch.setattr(choice.Chooser, "_measure", measure)
     patch.setattr(choice.Forecaster, "time_exchanges", skip_trials)
-    patch.setattr("quorate.loops._work.step_times.StepTimes.fixed_share", 0.0)
+    patch.setattr("quorate.loops.work.step_times.StepTimes.fixed_share", 0.0)
 
 
 def list_drawn():
@@ -100,8 +100,8 @@ def case_streams_keep_one_machines_schedule_and_the_size_of_its_gradients(folder
         with name_case(f"seed {seed}: {habits}") as patch:
             warnings.filterwarnings("ignore", ".*is skipped at times")
             habits = habits._replace(optimizer="SGD", clips="never" if habits.clips == "the step" else habits.clips)
-            patch.setattr("quorate.programs._scaling.rule.find_gain", lambda *_: 1.0)
-            patch.setattr("quorate.programs._scaling.rule.count_small_steps", lambda *_: 1.0)
+            patch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_: 1.0)
+            patch.setattr("quorate.programs.scaling.rule.count_small_steps", lambda *_: 1.0)
             plain = run_script(habits)
             run = run_script(habits, partial(quorate.distributed, **STREAM, divide=True))
             require_one_machines_schedule(plain, run)
@@ -154,7 +154,7 @@ def list_plans(text, first_seconds, exchanging, **settings):
         warnings.filterwarnings("ignore", ".*the same first batch")
         set_link(patch, 1)
         patch.setattr(choice, "measure_links", measure_links)
-        patch.setattr("quorate.programs._auto.crew.measure_each_link", measure_each_link)
+        patch.setattr("quorate.programs.auto_choice.crew.measure_each_link", measure_each_link)
         patch.setattr(choice.Chooser, "_measure", MEASURE)
         patch.setattr(ProcessNode, "now", lambda _: seconds[0])
         patch.setattr(GroupProcesses, "read_own_seconds", lambda _: seconds[0])

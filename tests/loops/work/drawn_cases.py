@@ -37,7 +37,7 @@ def case_scripts_give_one_machines_results(folder):
         gain = draws.choice([size, draws.uniform(1.5, size)])
         settings = draws.choice([{}, {"program": "auto"}, STREAM, STREAM | {"fragments": 3, "codec": "int2"}])
         with name_case(f"seed {seed}, gain {gain}, {settings}: {habits}") as patch:
-            patch.setattr("quorate.programs._scaling.rule.find_gain", lambda *_, gain=gain: gain)
+            patch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_, gain=gain: gain)
             warnings.filterwarnings("ignore", "the script's last validation came before")  # as these runs are short
             if habits.stops == "by rank" or habits.skips:
                 warnings.filterwarnings("ignore", "the processes have left the loop after different")

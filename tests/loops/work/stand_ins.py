@@ -12,14 +12,14 @@ from unittest import mock
 
 import torch
 
-from quorate.loops._parties.party import Party
-from quorate.loops._step.gradients import Gradients
-from quorate.loops._step.transport import InStep, PassEnds, Processes, Transport
-from quorate.loops._work.work import Work
-from quorate.loops.script._between_passes import BetweenPasses
-from quorate.loops.script._clock import Clock, Place, Share
-from quorate.loops.script._own_model_uses import OwnModelUses
-from quorate.training._division import Division
+from quorate.loops.parties.party import Party
+from quorate.loops.script.between_passes import BetweenPasses
+from quorate.loops.script.clock import Clock, Place, Share
+from quorate.loops.script.own_model_uses import OwnModelUses
+from quorate.loops.step.gradients import Gradients
+from quorate.loops.step.transport import InStep, PassEnds, Processes, Transport
+from quorate.loops.work.work import Work
+from quorate.training.division import Division
 
 
 class Link(Transport, Processes, PassEnds):
@@ -143,7 +143,7 @@ class Worker:
         objects = SimpleNamespace(
             list_schedulers=lambda _: schedulers, has_schedulers=bool(schedulers), accelerator=None
         )
-        with mock.patch("quorate.loops._work.work.Pauses", lambda step: step):
+        with mock.patch("quorate.loops.work.work.Pauses", lambda step: step):
             work = Work(self, self, objects, steps, knows_torchrun)
         with work.open(), self.optimizer.register_step_post_hook(self.step):
             yield work

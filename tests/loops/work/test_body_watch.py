@@ -240,7 +240,7 @@ def run(text, gain):
 
 
 def test_a_party_is_told_to_divide_by_the_length_of_the_whole_epoch(monkeypatch):
-    monkeypatch.setattr("quorate.loops._work.work.Work.has_own_data", True)
+    monkeypatch.setattr("quorate.loops.work.work.Work.has_own_data", True)
     text = """
         total = 0
         for row in split(rows):

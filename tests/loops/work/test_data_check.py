@@ -12,10 +12,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler, TensorDataset
 
 from quorate.core.errors import QuorateError
-from quorate.loops._work.data_check import Verdict, compare_data, require_no_overlap
-from quorate.loops._work.items import is_sequence
-from quorate.loops._work.loaders import has_indices
-from quorate.loops._work.streams import Begun
+from quorate.loops.work.data_check import Verdict, compare_data, require_no_overlap
+from quorate.loops.work.items import is_sequence
+from quorate.loops.work.loaders import has_indices
+from quorate.loops.work.streams import Begun
 from tests.loops.work.stand_ins import run_together
 
 ROWS = torch.randn(600, 3, generator=torch.Generator().manual_seed(0))

@@ -32,7 +32,7 @@ def test_in_a_federation(monkeypatch, seed):
     draws = random.Random(seed)
     workers = draws.choice([2, 3, 8])
     gain = draws.choice([workers, draws.uniform(1.5, workers)])
-    monkeypatch.setattr("quorate.programs._scaling.rule.find_gain", lambda *_: gain)
+    monkeypatch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_: gain)
 
     def script(rank, distribute, pause):
         return run_script(habits, rank, partial(distribute, **STREAM), pause)

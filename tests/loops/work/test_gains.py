@@ -7,9 +7,9 @@ import torch
 
 import quorate
 from quorate.core.errors import QuorateWarning, RecipeError
-from quorate.loops._federation.setup import Settings
-from quorate.loops._settings import LoopSettings
-from quorate.programs._rounds.messages import Update
+from quorate.loops.federation.setup import Settings
+from quorate.loops.settings import LoopSettings
+from quorate.programs.rounds.messages import Update
 from tests.loops.optimizers import SearchingRate
 from tests.loops.transports import run_in_federation
 from tests.loops.work.scripts import Noise

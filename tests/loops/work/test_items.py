@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from quorate.loops._work.items import Counts, Items
-from quorate.loops.script._clock import Place
-from quorate.programs._rounds.messages import Cursor
+from quorate.loops.script.clock import Place
+from quorate.loops.work.items import Counts, Items
+from quorate.programs.rounds.messages import Cursor
 from tests.loops.work.stand_ins import place_in_federation
 
 
@@ -91,7 +91,7 @@ def test_the_order_of_too_many_samples_is_not_read_in_advance(monkeypatch, most_
         def __iter__(self):
             return order
 
-    monkeypatch.setattr("quorate.loops._work.items._LISTED", most_samples)
+    monkeypatch.setattr("quorate.loops.work.items._LISTED", most_samples)
     order = iter(range(12))
     loader = DataLoader(range(12), batch_size=2, sampler=Sampler(range(12)))
     assert Items(loader, Place(1, 2, seed=0), 0).take(0).tolist() == [2, 3]

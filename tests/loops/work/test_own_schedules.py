@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.optim import lr_scheduler as schedulers
 
-from quorate.loops._work.own_schedules import find_length
+from quorate.loops.work.own_schedules import find_length
 
 SCHEDULES = {
     "cosine": (lambda each: schedulers.CosineAnnealingLR(each, 1234), 1234),

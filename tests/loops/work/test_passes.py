@@ -10,11 +10,11 @@ from torch.optim.lr_scheduler import StepLR
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.loops._work.divider import Divider
-from quorate.loops._work.items import Counts, Items
-from quorate.loops._work.passes import Passes
-from quorate.loops._work.stops import INDEX, STEPS, LoopSource, Stop
-from quorate.loops._work.weights import Weight
+from quorate.loops.work.divider import Divider
+from quorate.loops.work.items import Counts, Items
+from quorate.loops.work.passes import Passes
+from quorate.loops.work.stops import INDEX, STEPS, LoopSource, Stop
+from quorate.loops.work.weights import Weight
 from tests.loops.work.stand_ins import Link, SlowLink, Worker, run_script
 
 PLAIN = LoopSource([], is_read=True)
@@ -22,7 +22,7 @@ PLAIN = LoopSource([], is_read=True)
 
 @pytest.fixture(autouse=True)
 def without_hidden_collectives(monkeypatch):
-    monkeypatch.setattr("quorate.loops._source.hidden_collectives.CallWatch.find_suspect", lambda _: "")
+    monkeypatch.setattr("quorate.loops.source.hidden_collectives.CallWatch.find_suspect", lambda _: "")
 
 
 class Script(Worker):

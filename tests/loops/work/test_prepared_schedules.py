@@ -7,7 +7,7 @@ import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 
 from quorate.core.errors import QuorateError
-from quorate.loops._work.prepared_schedules import follow_processes
+from quorate.loops.work.prepared_schedules import follow_processes
 
 
 def resume(make, before, now):

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate.core.errors import QuorateWarning
-from quorate.loops.script._clock import Place
+from quorate.loops.script.clock import Place
 from tests.loops import habits
 from tests.loops.transports import run_in_federation
 from tests.loops.work.stand_ins import Worker, run_script
@@ -148,7 +148,7 @@ def test_a_pass_that_finds_its_iterator_used_up_is_named():
 
 
 def test_a_break_outside_the_context_leaves_a_generator_open(monkeypatch):
-    monkeypatch.setattr("quorate.loops._work.split_work.under_torchrun", lambda: True)
+    monkeypatch.setattr("quorate.loops.work.split_work.under_torchrun", lambda: True)
     batches = forever(range(5))
     for _ in quorate.split_work(batches):
         break

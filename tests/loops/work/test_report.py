@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.loops._work.report import TimeReport
+from quorate.loops.work.report import TimeReport
 from tests.loops.work.stand_ins import Worker
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.loops._work.sitting_out import SittingOut
-from quorate.loops._work.stops import INDEX, LoopSource, Stop
-from quorate.loops.script._clock import Clock
-from quorate.training._script import NOT_YET_KNOWN
+from quorate.loops.script.clock import Clock
+from quorate.loops.work.sitting_out import SittingOut
+from quorate.loops.work.stops import INDEX, LoopSource, Stop
+from quorate.training.script import NOT_YET_KNOWN
 from tests.loops.work.stand_ins import SlowLink
 
 PLAIN = LoopSource([], is_read=True)

@@ -12,10 +12,10 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops._work.items import Items
-from quorate.loops._work.stops import INDEX, LoopSource, Stop
-from quorate.loops._work.work import UNSPLIT
-from quorate.loops.script._clock import Place
+from quorate.loops.script.clock import Place
+from quorate.loops.work.items import Items
+from quorate.loops.work.stops import INDEX, LoopSource, Stop
+from quorate.loops.work.work import UNSPLIT
 from tests.integrations.launch import in_tiers, require_cases_pass
 from tests.loops import habits
 from tests.loops.transports import run_in_federation
@@ -228,7 +228,7 @@ def test_an_inner_bar_counts_the_skipped_items_and_an_outer_bar_shrinks():
 @pytest.mark.parametrize("sign", ["under_torchrun", "dist.is_initialized"])
 def test_a_loader_may_be_wrapped_before_the_loop_is_open(monkeypatch, sign):
     with monkeypatch.context() as patch:
-        patch.setattr(f"quorate.loops._work.split_work.{sign}", lambda: True)
+        patch.setattr(f"quorate.loops.work.split_work.{sign}", lambda: True)
         loader = quorate.split_work(DataLoader(range(12), batch_size=2, collate_fn=min))
     assert (len(loader), copy.copy(loader).batch_size) == (6, 2)
     assert list(loader) == [0, 2, 4, 6, 8, 10]

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 import quorate
-from quorate.loops._source.statements import find_loop
-from quorate.loops._work.stops import INDEX, STEPS, LoopSource, Stop, read_loop
+from quorate.loops.source.statements import find_loop
+from quorate.loops.work.stops import INDEX, STEPS, LoopSource, Stop, read_loop
 from tests.loops.work.stand_ins import run_script
 
 
@@ -355,7 +355,7 @@ def test_a_count_in_a_global_variable_is_followed_into_the_functions_that_read_i
 
 def test_a_count_in_an_attribute_is_followed_into_callbacks(monkeypatch):
     # The other tests' modules would count as the script's.
-    monkeypatch.setattr("quorate.loops._source.count_readers._list_script_modules", dict)
+    monkeypatch.setattr("quorate.loops.source.count_readers._list_script_modules", dict)
     source = read_script("""
         class Trainer:
             every = 7

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
-from quorate.loops._work.turns import divide_rows, plan_exact_rows, plan_exact_share, plan_own_batches
-from quorate.loops.script._clock import Place
+from quorate.loops.script.clock import Place
+from quorate.loops.work.turns import divide_rows, plan_exact_rows, plan_exact_share, plan_own_batches
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 
 import quorate
-from quorate.programs._auto import choice, crew
-from quorate.programs._local_steps import roster
+from quorate.programs.auto_choice import choice, crew
+from quorate.programs.local_steps import roster
 from tests.integrations.launch import OWN_MODEL, run_cases
 from tests.loops import habits
 from tests.loops.transports import gather, join
@@ -168,8 +168,8 @@ def case_each_step_of_a_worker_on_a_thin_link_counts_as_a_leaders(folder):
     model = torch.nn.ParameterList([torch.zeros(4096, 3)])
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     with with_speeds([1, 1, 1], (1, 1, 12), rate=40.0) as (_, read_output), pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quorate.programs._scaling.rule.find_trust", lambda _, lag: 0.5 if lag else 1.0)
-        patch.setattr("quorate.programs._scaling.rule.find_gain", lambda *_: 1.0)
+        patch.setattr("quorate.programs.scaling.rule.find_trust", lambda _, lag: 0.5 if lag else 1.0)
+        patch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_: 1.0)
         patch.setattr(roster, "FOLLOWING_MARGIN", 0.5)
         with distribute(model, optimizer):
             for step in quorate.split_work(range(100)):

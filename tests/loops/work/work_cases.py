@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.integrations._epochs import Epochs
+from quorate.integrations.epochs import Epochs
 from tests.integrations.launch import run_cases
 from tests.loops import habits
 from tests.loops.federation.virtual import World
@@ -147,7 +147,7 @@ def case_the_clock_follows_the_rate_with_both_transports(folder):
             return loop.gain
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quorate.programs._scaling.rule.find_gain", lambda *_: 1.5)
+        patch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_: 1.5)
         assert run_in_group(script)[0] == run_in_federation(script)[0] == 1.5
 
 

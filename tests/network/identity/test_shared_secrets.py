@@ -4,14 +4,14 @@ import pytest
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.network.identity import client_registry, provisioning, x509
-from quorate.network.identity._shared_secrets import (
+from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
+from quorate.network.identity.shared_secrets import (
     NoPlace,
     create_secret,
     enrol_member,
     restore_member,
     withdraw_secret,
 )
-from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 
 
 @pytest.fixture

@@ -7,8 +7,9 @@ import torch
 
 from quorate.core.errors import DataError
 from quorate.privacy.homomorphic import bfv, packing
-from quorate.privacy.secure_aggregation import MAX_WEIGHT, _vector_shares
-from quorate.privacy.secure_aggregation._encrypted_sums import MOST_TERMS, largest_weight
+from quorate.privacy.secure_aggregation import MAX_WEIGHT
+from quorate.privacy.secure_aggregation.common import vector_shares
+from quorate.privacy.secure_aggregation.common.encrypted_sums import MOST_TERMS, largest_weight
 
 
 def test_the_modulus_is_the_largest_of_the_standard_for_128_bits():
@@ -64,7 +65,7 @@ def test_the_extreme_words_of_the_largest_sum_fit_the_plaintext_modulus(dtype, c
     for value in (limits.min, limits.max):
         words = [torch.full((12,), value, dtype=dtype)]
         residues = packing.pack(words, weight, bfv.PLAIN_BITS) * weight % bfv.PLAIN_MODULUS
-        (found,) = packing.unpack(_vector_shares.combine({0: residues}), words, weight, bfv.PLAIN_BITS)
+        (found,) = packing.unpack(vector_shares.combine({0: residues}), words, weight, bfv.PLAIN_BITS)
         assert torch.equal(found, (words[0].long() * weight).to(dtype))
 
 

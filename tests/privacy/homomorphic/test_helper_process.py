@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from quorate.core.errors import RunError
-from quorate.privacy.homomorphic import _openfhe, helper_process
+from quorate.privacy.homomorphic import helper_process, openfhe
 from quorate.privacy.homomorphic.helper_process import HelperProcess, connect
 from quorate.privacy.homomorphic.scheme import load_scheme
 
@@ -22,11 +22,11 @@ def script(path, text):
 
 def test_byte_strings_arrive_as_they_were_sent():
     stream = io.BytesIO()
-    _openfhe.send(stream, [b"", b"one", bytes(1000)])
+    openfhe.send(stream, [b"", b"one", bytes(1000)])
     stream.seek(0)
-    assert _openfhe.receive(stream) == [b"", b"one", bytes(1000)]
+    assert openfhe.receive(stream) == [b"", b"one", bytes(1000)]
     with pytest.raises(EOFError):
-        _openfhe.receive(stream)
+        openfhe.receive(stream)
 
 
 @pytest.mark.integration
@@ -88,7 +88,7 @@ def test_a_python_that_has_openfhe_calls_it_itself(monkeypatch):
         def keys(self):
             raise RuntimeError("no keys")
 
-    monkeypatch.setattr(_openfhe, "Calls", Calls)
+    monkeypatch.setattr(openfhe, "Calls", Calls)
     monkeypatch.setattr(helper_process, "_USERS", set())
     call = helper_process._connect.__wrapped__(None, os.getpid())
     assert call("add", b"1", memoryview(b"2")) == [b"12"]

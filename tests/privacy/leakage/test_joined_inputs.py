@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.privacy.leakage._joined_inputs import accept_joined, can_join, join_inputs, widen_batch
+from quorate.privacy.leakage.joined_inputs import accept_joined, can_join, join_inputs, widen_batch
 
 IMAGES = torch.arange(8.0).view(2, 2, 2)
 AGES = torch.tensor([30.0, 40.0])

@@ -7,8 +7,8 @@ import torch
 from quorate.core.errors import RecipeError
 from quorate.core.messages import Ragged
 from quorate.privacy.secure_aggregation import InvalidUploads, NotRecoverable, Refused
-from quorate.privacy.secure_aggregation._encrypted_sums import digests
-from quorate.privacy.secure_aggregation._joint_key import groups
+from quorate.privacy.secure_aggregation.common.encrypted_sums import digests
+from quorate.privacy.secure_aggregation.common.joint_key import groups
 from quorate.privacy.secure_aggregation.homomorphic import Homomorphic
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import simulate

@@ -10,7 +10,7 @@ import pytest
 from quorate.core.keys import Signer
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.privacy.secure_aggregation import Refused
-from quorate.privacy.secure_aggregation._members import accept_card, make_card, require_member
+from quorate.privacy.secure_aggregation.common.members import accept_card, make_card, require_member
 from tests.engines.federation_lab import create_identities
 from tests.privacy.secure_aggregation.protocols import participants
 

@@ -5,9 +5,10 @@ import torch
 
 from quorate.core.messages import Ragged
 from quorate.privacy.homomorphic import bfv
-from quorate.privacy.secure_aggregation import InvalidUploads, NotRecoverable, Refused, _vector_shares
-from quorate.privacy.secure_aggregation._encrypted_sums import digests, sign_parts
-from quorate.privacy.secure_aggregation._seal_protocol import _load_key
+from quorate.privacy.secure_aggregation import InvalidUploads, NotRecoverable, Refused
+from quorate.privacy.secure_aggregation.common import vector_shares
+from quorate.privacy.secure_aggregation.common.encrypted_sums import digests, sign_parts
+from quorate.privacy.secure_aggregation.common.seal_protocol import _load_key
 from tests.privacy.secure_aggregation.encrypted_lab import Federation, prepared
 
 pytestmark = pytest.mark.integration
@@ -66,7 +67,7 @@ def test_the_secret_keys_of_all_holders_reveal_no_update_without_the_masks():
     words, upload = federation.upload(5, 1, federation.announcement)
     keys = [_load_key(each).secret for each in federation.participants[:2]]
     shares = {place: bfv.decrypt(upload.message()[-1][place], key) for place, key in enumerate(keys)}
-    assert not (_vector_shares.combine(shares)[0, :100] == words[0]).any()
+    assert not (vector_shares.combine(shares)[0, :100] == words[0]).any()
 
 
 def test_holders_decrypt_no_share_of_a_sum_that_fewer_than_t_have_signed():

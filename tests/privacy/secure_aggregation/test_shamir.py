@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.errors import DataError
-from quorate.privacy.secure_aggregation._shamir import PRIME, SHARE_BYTES, combine, split
+from quorate.privacy.secure_aggregation.common.shamir import PRIME, SHARE_BYTES, combine, split
 
 
 @pytest.mark.integration

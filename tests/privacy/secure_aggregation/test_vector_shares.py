@@ -6,7 +6,7 @@ import torch
 from scipy import stats
 
 from quorate.privacy.homomorphic.bfv import PLAIN_MODULUS
-from quorate.privacy.secure_aggregation._vector_shares import combine, expand_seed, split
+from quorate.privacy.secure_aggregation.common.vector_shares import combine, expand_seed, split
 
 SECRETS = torch.tensor([0, 1, -1, 2**43, -(2**43), PLAIN_MODULUS // 2, -(PLAIN_MODULUS // 2)])
 
@@ -27,5 +27,5 @@ def test_shares_of_a_constant_and_masks_are_uniform():
 
 
 def test_a_stream_continues_after_numbers_that_it_leaves_out(monkeypatch):
-    monkeypatch.setattr("quorate.privacy.secure_aggregation._vector_shares._UNBIASED", 2**63)
+    monkeypatch.setattr("quorate.privacy.secure_aggregation.common.vector_shares._UNBIASED", 2**63)
     assert torch.equal(expand_seed(bytes(32), (100,))[:60], expand_seed(bytes(32), (2, 30)).view(-1))

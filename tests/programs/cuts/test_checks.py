@@ -6,7 +6,7 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.programs.cuts import UnitCosts
-from quorate.programs.cuts._checks import run_and_validate_cut
+from quorate.programs.cuts.common.checks import run_and_validate_cut
 
 UNITS = [UnitCosts("layer", 1.0, 1, 0.0)] * 5
 

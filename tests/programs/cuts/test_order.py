@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.programs.cuts import Machine, Pipeline, UnitCosts
-from quorate.programs.cuts._division import minimise_slowest_part
-from quorate.programs.cuts._order import best_order
 from quorate.programs.cuts.balanced import part_times
+from quorate.programs.cuts.common.division import minimise_slowest_part
+from quorate.programs.cuts.common.order import best_order
 from tests.programs.cuts.random_costs import machines, units
 
 

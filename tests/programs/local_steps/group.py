@@ -9,7 +9,7 @@ import torch
 
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
-from quorate.training._script import Laggards, Nodes
+from quorate.training.script import Laggards, Nodes
 
 
 def make_layout(entries, statistics=0, dtype=torch.float32):

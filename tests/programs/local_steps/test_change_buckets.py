@@ -10,7 +10,7 @@ from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.change_buckets import ChangeBucket
+from quorate.programs.local_steps.change_buckets import ChangeBucket
 from tests.programs.local_steps.group import make_layout
 from tests.tiny import randn
 

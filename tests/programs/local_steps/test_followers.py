@@ -10,11 +10,11 @@ from torch.testing import assert_close
 
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.followers import FollowerAverager, LeaderAverager
-from quorate.programs._local_steps.remainders import view_unrounded
-from quorate.programs._local_steps.roster import Roster
-from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._scaling.lateness import Effort, find_trust
+from quorate.programs.local_steps.followers import FollowerAverager, LeaderAverager
+from quorate.programs.local_steps.remainders import view_unrounded
+from quorate.programs.local_steps.roster import Roster
+from quorate.programs.scaling.lateness import Effort, find_trust
+from quorate.programs.scaling.rounds import Rounds
 from tests.programs.local_steps.group import Network, make_layout, make_training, run
 from tests.tiny import randn
 

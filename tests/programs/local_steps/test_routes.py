@@ -6,9 +6,9 @@ import torch
 
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.change_buckets import make_bucket
-from quorate.programs._local_steps.fragments import Fragment, Outgoing
-from quorate.programs._local_steps.routes import ReduceScatter, Sent
+from quorate.programs.local_steps.change_buckets import make_bucket
+from quorate.programs.local_steps.fragments import Fragment, Outgoing
+from quorate.programs.local_steps.routes import ReduceScatter, Sent
 from tests.programs.local_steps.group import Network, make_layout
 
 

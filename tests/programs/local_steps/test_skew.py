@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs._local_steps.skew import can_find_skew, find_skew, is_clear
+from quorate.programs.local_steps.skew import can_find_skew, find_skew, is_clear
 
 
 def test_momentum_must_halve_within_24_steps():

@@ -8,9 +8,9 @@ from torch.testing import assert_close
 
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.stream_averager import OWN_STATE, StreamAverager
-from quorate.programs._scaling import rule
+from quorate.programs.local_steps.stream_averager import OWN_STATE, StreamAverager
+from quorate.programs.scaling import rule
+from quorate.programs.scaling.rounds import Rounds
 from tests.programs.local_steps.group import Network, make_layout, make_training, run
 
 

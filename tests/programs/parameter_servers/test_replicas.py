@@ -17,7 +17,7 @@ from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
 from quorate.programs.parameter_server import parameter_server
-from quorate.programs.parameter_servers._replicas import ReplicatedShard
+from quorate.programs.parameter_servers.replicas import ReplicatedShard
 from quorate.tasks import Data, Task
 from quorate.training.optimizer import Optimizer
 from tests.programs.parameter_servers.dying import simulate_deaths

@@ -11,8 +11,8 @@ from quorate.core.prng import Rand
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.aggregators.median import median
 from quorate.exchange.exchange import Exchange
-from quorate.programs._rounds.coding import Change, Coding, as_messages
-from quorate.programs._rounds.messages import (
+from quorate.programs.rounds.coding import Change, Coding, as_messages
+from quorate.programs.rounds.messages import (
     Arrival,
     Pace,
     Packet,
@@ -22,8 +22,8 @@ from quorate.programs._rounds.messages import (
     compute_checksum,
     compute_crc,
 )
-from quorate.programs._rounds.method import Method
-from quorate.programs._rounds.rule import Contribution, Round
+from quorate.programs.rounds.method import Method
+from quorate.programs.rounds.rule import Contribution, Round
 from tests.programs.local_steps.group import make_layout
 
 WHOLE = Pace(period=1, fragments=1)

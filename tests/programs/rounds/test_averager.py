@@ -12,9 +12,9 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.exchange import Exchange
-from quorate.programs._rounds.averager import OtherRun, ServerAverager
-from quorate.programs._rounds.messages import Farewell, Pace, Packet, Report, WantsModel
-from quorate.programs._rounds.packer import Packer
+from quorate.programs.rounds.averager import OtherRun, ServerAverager
+from quorate.programs.rounds.messages import Farewell, Pace, Packet, Report, WantsModel
+from quorate.programs.rounds.packer import Packer
 from quorate.training.outer_optimizers.sgd import Sgd
 from tests.programs.local_steps.group import run
 from tests.programs.rounds.parts import HALVES, WHOLE, Link, Model, make_method, make_parts, read_lists, vary

@@ -10,7 +10,7 @@ import torch
 
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.planner import (
+from quorate.programs.local_steps.planner import (
     WITH_SERVER,
     Link,
     Workers,
@@ -18,11 +18,11 @@ from quorate.programs._local_steps.planner import (
     forecast_risk,
     forecast_rounds,
 )
-from quorate.programs._rounds import choice
-from quorate.programs._rounds.choice import Chooser, _ChangeDetector, describe_pace
-from quorate.programs._rounds.messages import Arrival, Pace, Packet
-from quorate.programs._rounds.method import COARSE
-from quorate.programs._scaling.lateness import find_trust
+from quorate.programs.rounds import choice
+from quorate.programs.rounds.choice import Chooser, _ChangeDetector, describe_pace
+from quorate.programs.rounds.messages import Arrival, Pace, Packet
+from quorate.programs.rounds.method import COARSE
+from quorate.programs.scaling.lateness import find_trust
 from tests.programs.rounds.parts import ROBUST, make_method, make_update, vary
 
 PACE = Pace(number=3, period=2, fragments=8, adaptive_rate=True)

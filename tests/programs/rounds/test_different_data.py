@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch.nn import functional
 
-from quorate.programs._rounds import different_data
-from quorate.programs._rounds.different_data import SkewWatch
-from quorate.programs._rounds.messages import Pace, Schedule
+from quorate.programs.rounds import different_data
+from quorate.programs.rounds.different_data import SkewWatch
+from quorate.programs.rounds.messages import Pace, Schedule
 from tests.programs.rounds.parts import WHOLE, contribute, make_change, make_method, make_round, vary
 from tests.tiny import randn
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.programs._rounds.health import Health
-from quorate.programs._rounds.member import Member
-from quorate.programs._rounds.messages import Hello
+from quorate.programs.rounds.health import Health
+from quorate.programs.rounds.member import Member
+from quorate.programs.rounds.messages import Hello
 from tests.programs.rounds.parts import WHOLE, Observer, contribute, make_method, make_round
 
 

@@ -10,9 +10,9 @@ from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.exchange import Exchange
-from quorate.programs._rounds.messages import Pace
-from quorate.programs._rounds.method import build_method, complete_settings
-from quorate.training._rate_tolerance import Tolerance
+from quorate.programs.rounds.messages import Pace
+from quorate.programs.rounds.method import build_method, complete_settings
+from quorate.training.rate_tolerance import Tolerance
 from tests.programs.local_steps.group import make_layout
 from tests.programs.rounds.parts import ROBUST, make_method, make_parts
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.programs._rounds.coding import Coding
-from quorate.programs._rounds.outer_model import OuterModel
-from quorate.programs._rounds.rule import Total
-from quorate.programs._scaling.measure import Measured
+from quorate.programs.rounds.coding import Coding
+from quorate.programs.rounds.outer_model import OuterModel
+from quorate.programs.rounds.rule import Total
+from quorate.programs.scaling.measure import Measured
 from tests.programs.rounds.parts import (
     ADAPTIVE,
     WHOLE,

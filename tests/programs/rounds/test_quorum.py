@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from quorate.programs._rounds.member import Member
-from quorate.programs._rounds.messages import Hello
-from quorate.programs._rounds.quorum import QuorumWatch
+from quorate.programs.rounds.member import Member
+from quorate.programs.rounds.messages import Hello
+from quorate.programs.rounds.quorum import QuorumWatch
 from tests.programs.rounds.parts import Observer
 
 

@@ -8,13 +8,13 @@ import pytest
 
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
-from quorate.programs._rounds.messages import Schedule
-from quorate.programs._rounds.rates import Rates
-from quorate.programs._rounds.record import Record
-from quorate.programs._rounds.scripts import Scripts
-from quorate.programs._scaling import rule
-from quorate.programs._scaling.lateness import find_trust
-from quorate.programs._scaling.measure import Measured
+from quorate.programs.rounds.messages import Schedule
+from quorate.programs.rounds.rates import Rates
+from quorate.programs.rounds.record import Record
+from quorate.programs.rounds.scripts import Scripts
+from quorate.programs.scaling import rule
+from quorate.programs.scaling.lateness import find_trust
+from quorate.programs.scaling.measure import Measured
 from tests.programs.rounds.parts import ADAPTIVE, ROBUST, WHOLE, Observer, contribute, make_method, make_round, vary
 
 UNEQUAL = make_round(weights={3: 0.5, 5: 0.25}, speeds={3: 0.8, 5: 0.4})

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from quorate.programs._rounds.messages import Schedule, Upload
-from quorate.programs._rounds.record import Record
-from quorate.programs._rounds.recovery import Recovered
-from quorate.programs._rounds.scripts import Scripts
+from quorate.programs.rounds.messages import Schedule, Upload
+from quorate.programs.rounds.record import Record
+from quorate.programs.rounds.recovery import Recovered
+from quorate.programs.rounds.scripts import Scripts
 from tests.programs.rounds.parts import WHOLE, vary
 
 RECORD = Record(

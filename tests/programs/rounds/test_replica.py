@@ -8,7 +8,7 @@ import torch
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.exchange import Exchange
-from quorate.programs._rounds.replica import make_replica
+from quorate.programs.rounds.replica import make_replica
 from quorate.training.outer_optimizers.sgd import Sgd
 from tests.programs.rounds.parts import Model, make_change, make_method
 

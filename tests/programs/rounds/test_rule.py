@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs._rounds.messages import Schedule
-from quorate.programs._rounds.rule import RoundRule
+from quorate.programs.rounds.messages import Schedule
+from quorate.programs.rounds.rule import RoundRule
 from tests.programs.rounds.parts import HALVES, contribute, make_method
 
 

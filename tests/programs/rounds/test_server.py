@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.programs._rounds.choice import Chooser
-from quorate.programs._rounds.coding import as_messages
-from quorate.programs._rounds.messages import (
+from quorate.programs.rounds.choice import Chooser
+from quorate.programs.rounds.coding import as_messages
+from quorate.programs.rounds.messages import (
     Arrival,
     Call,
     Cursor,
@@ -18,9 +18,9 @@ from quorate.programs._rounds.messages import (
     Schedule,
     Upload,
 )
-from quorate.programs._rounds.record import Record
-from quorate.programs._rounds.server import Server
-from quorate.programs._scaling.lateness import find_trust
+from quorate.programs.rounds.record import Record
+from quorate.programs.rounds.server import Server
+from quorate.programs.scaling.lateness import find_trust
 from tests.programs.rounds.parts import (
     ADAPTIVE,
     HALVES,

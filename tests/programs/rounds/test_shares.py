@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs._rounds.member import Member
-from quorate.programs._rounds.messages import Cursor, Hello
-from quorate.programs._rounds.shares import Shares
+from quorate.programs.rounds.member import Member
+from quorate.programs.rounds.messages import Cursor, Hello
+from quorate.programs.rounds.shares import Shares
 
 
 def make_member(share=None, version=-1, **fields):

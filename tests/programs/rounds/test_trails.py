@@ -6,11 +6,11 @@ import torch
 
 from quorate.exchange.codecs.qsgd import Qsgd
 from quorate.exchange.exchange import Exchange
-from quorate.programs._rounds.coding import Coding, as_messages
-from quorate.programs._rounds.history import Entry
-from quorate.programs._rounds.member import Member
-from quorate.programs._rounds.messages import Hello, Pace, Packet, Result, compute_checksum
-from quorate.programs._rounds.trails import Trail
+from quorate.programs.rounds.coding import Coding, as_messages
+from quorate.programs.rounds.history import Entry
+from quorate.programs.rounds.member import Member
+from quorate.programs.rounds.messages import Hello, Pace, Packet, Result, compute_checksum
+from quorate.programs.rounds.trails import Trail
 from tests.programs.rounds.parts import WHOLE, make_method, read_lists, vary
 from tests.tiny import randn
 

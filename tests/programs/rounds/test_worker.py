@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs._rounds.messages import Pace
-from quorate.programs._rounds.worker import PacedWorker
+from quorate.programs.rounds.messages import Pace
+from quorate.programs.rounds.worker import PacedWorker
 from tests.programs.local_steps.group import run
 from tests.programs.rounds.parts import HALVES, Link, Model, make_method, make_parts, vary
 

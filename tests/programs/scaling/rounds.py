@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._scaling.lateness import Effort
-from quorate.programs._scaling.measure import Measured
-from quorate.programs._scaling.rule import Conditions, State, decide, update
+from quorate.programs.scaling.lateness import Effort
+from quorate.programs.scaling.measure import Measured
+from quorate.programs.scaling.rounds import Rounds
+from quorate.programs.scaling.rule import Conditions, State, decide, update
 
 FOREVER = 10**30
 """The steps after which only the correlation is left of the risk."""

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from quorate.programs._scaling.clock import WorkClock, round_gain
+from quorate.programs.scaling.clock import WorkClock, round_gain
 
 
 def test_a_gain_is_counted_in_sixteenths_and_is_at_least_one():

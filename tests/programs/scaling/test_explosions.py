@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._scaling.explosions import Ceiling
-from quorate.programs._scaling.rule import Conditions, State
+from quorate.programs.scaling.explosions import Ceiling
+from quorate.programs.scaling.rounds import Rounds
+from quorate.programs.scaling.rule import Conditions, State
 from tests.programs.scaling.rounds import FOREVER, list_decisions, with_clock
 
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs._scaling.lateness import find_efforts, find_lag, find_trust
+from quorate.programs.scaling.lateness import find_efforts, find_lag, find_trust
 
 
 def test_trust_falls_with_the_square_of_the_lag():

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.programs._scaling.measure import Measured, find_correlation, measure_samples
+from quorate.programs.scaling.measure import Measured, find_correlation, measure_samples
 
 
 def test_the_agreements_of_buckets_count_by_their_squared_lengths():

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.programs._scaling.optimizers import find_direct_share, find_momentum, shorten_betas, spread_step
+from quorate.programs.scaling.optimizers import find_direct_share, find_momentum, shorten_betas, spread_step
 
 
 def test_one_gradient_makes_at_most_a_seventh_of_a_step_at_once():

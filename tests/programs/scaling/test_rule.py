@@ -8,11 +8,11 @@ from torch.nn.functional import normalize
 
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.codec_candidates import build_candidate
-from quorate.exchange.codecs._properties import get_fidelity
-from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._scaling.lateness import Effort
-from quorate.programs._scaling.measure import Measured, find_correlation
-from quorate.programs._scaling.rule import (
+from quorate.exchange.codecs.common.properties import get_fidelity
+from quorate.programs.scaling.lateness import Effort
+from quorate.programs.scaling.measure import Measured, find_correlation
+from quorate.programs.scaling.rounds import Rounds
+from quorate.programs.scaling.rule import (
     Conditions,
     State,
     assume_boost,

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs._scaling.lateness import Effort
-from quorate.programs._scaling.rule import State, decide
-from quorate.programs._scaling.spare_workers import list_spare_workers
+from quorate.programs.scaling.lateness import Effort
+from quorate.programs.scaling.rule import State, decide
+from quorate.programs.scaling.spare_workers import list_spare_workers
 from tests.programs.scaling.rounds import FOREVER, with_clock
 
 

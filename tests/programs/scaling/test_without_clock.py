@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._scaling.measure import Measured
-from quorate.programs._scaling.rule import Conditions, State, assume_boost, decide
+from quorate.programs.scaling.measure import Measured
+from quorate.programs.scaling.rounds import Rounds
+from quorate.programs.scaling.rule import Conditions, State, assume_boost, decide
 from tests.programs.scaling.rounds import follow
 
 

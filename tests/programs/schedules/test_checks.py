@@ -4,7 +4,7 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.programs.schedules import Action
-from quorate.programs.schedules._checks import validate_schedule
+from quorate.programs.schedules.common.checks import validate_schedule
 from quorate.programs.schedules.gpipe import gpipe
 from quorate.programs.schedules.interleaved import interleaved
 

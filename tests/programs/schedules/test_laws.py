@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.programs.schedules import Kind, assign_micro_batches, parts_by_rank
-from quorate.programs.schedules._checks import validate_schedule
-from quorate.programs.schedules._timeline import makespan
+from quorate.programs.schedules.common.checks import validate_schedule
+from quorate.programs.schedules.common.timeline import makespan
 from tests.programs.schedules.playing import in_memory, lists, play
 
 NAMES = sorted(registry.names("schedule"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.programs.schedules._memory import peak_activations
+from quorate.programs.schedules.common.memory import peak_activations
 from quorate.programs.schedules.gpipe import gpipe
 from quorate.programs.schedules.one_f_one_b import one_f_one_b
 from quorate.programs.schedules.zbv import zbv

@@ -4,7 +4,7 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.programs.schedules import Kind
-from quorate.programs.schedules._timeline import makespan
+from quorate.programs.schedules.common.timeline import makespan
 from quorate.programs.schedules.gpipe import gpipe
 from quorate.programs.schedules.one_f_one_b import one_f_one_b
 from tests.programs.schedules.playing import lists

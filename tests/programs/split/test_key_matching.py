@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.core.errors import RunError
-from quorate.programs._split.key_matching import matched_rows
+from quorate.programs.split.key_matching import matched_rows
 from tests.tiny import simulate
 
 SETS = st.lists(

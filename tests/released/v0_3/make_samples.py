@@ -29,8 +29,8 @@ import quorate
 from quorate.network.identity import provisioning
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import load
+from quorate.sites.home.site import Site
 from quorate.sites.queue.entries import Queue
-from quorate.sites.site.site import Site
 
 SITES = ("north", "south")
 SWEEP = "sweep recipes/sweep.toml program.batch=4,8 --seeds 2 --processes 1"

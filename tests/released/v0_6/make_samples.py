@@ -27,8 +27,8 @@ from safetensors.torch import load_file
 
 import quorate
 from quorate.runs import run, run_folder
+from quorate.sites.home.site import Site
 from quorate.sites.queue.entries import Queue
-from quorate.sites.site.site import Site
 
 HERE = Path(__file__).resolve().parent
 of_0_3 = SimpleNamespace(**runpy.run_path(str(HERE.with_name("v0_3") / "make_samples.py")))

@@ -24,7 +24,7 @@ import tomli_w
 import torch
 
 import quorate
-from quorate.core._release_rules import ReleaseRules
+from quorate.core.release_rules import ReleaseRules
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import load
 from quorate.sites.queue.entries import Queue

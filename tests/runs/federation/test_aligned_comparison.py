@@ -7,7 +7,7 @@ import pytest
 
 from quorate.core.files import write_json
 from quorate.core.settings import StudySettings
-from quorate.runs.federation._withheld_measures import _bound_errors, align_comparison
+from quorate.runs.federation.withheld_measures import _bound_errors, align_comparison
 from quorate.statistics.evaluation.findings import _UNAPPROVED
 from quorate.statistics.results import Performance, Study, Validation, write_study
 

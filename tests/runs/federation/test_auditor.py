@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from quorate.core._release_rules import RULES_OF_0_9
 from quorate.core.errors import DataError, RecipeError, RunError
+from quorate.core.release_rules import RULES_OF_0_9
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.federated.round_log import read_rounds
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.privacy.secure_aggregation._vaults import identity
-from quorate.runs.federation._run_rules import RELOADING
+from quorate.privacy.secure_aggregation.common.vaults import identity
 from quorate.runs.federation.auditor import AuditedClient, read_clients, run_auditor
 from quorate.runs.federation.auditor_keys import load_auditor_key
 from quorate.runs.federation.client import run_client
+from quorate.runs.federation.run_rules import RELOADING
 from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import parse
 from tests.commands import output_of, result

@@ -4,8 +4,8 @@ import pytest
 
 from quorate.core.files import write_json
 from quorate.runs import run_folder
-from quorate.runs._result_text import _list_warnings
-from quorate.runs.federation._changed_rows import record_changed_rows
+from quorate.runs.federation.changed_rows import record_changed_rows
+from quorate.runs.result_text import _list_warnings
 from tests.sites.site.requests import LOCAL_NOISE, REGRESSION, TRUE_ROWS, make_recipe
 
 

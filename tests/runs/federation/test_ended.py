@@ -9,7 +9,7 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.core.jsonl import write_lines
-from quorate.loops._federation.server.recorded import read_last_status
+from quorate.loops.federation.server.recorded import read_last_status
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation.client import run_client

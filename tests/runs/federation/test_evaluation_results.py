@@ -7,7 +7,7 @@ import tomli_w
 
 from quorate.core.files import write_json
 from quorate.runs import run_folder
-from quorate.runs.federation import _evaluation_results
+from quorate.runs.federation import evaluation_results
 from quorate.statistics.results import Estimate, Performance, Study, Validation, read_study
 
 ADULTS = {"age": {"min": 18}}
@@ -16,7 +16,7 @@ ADULTS = {"age": {"min": 18}}
 @pytest.fixture
 def record(tmp_path, monkeypatch):
     """A function that records the evaluation of a fit to 100 rows, and returns the stored study."""
-    monkeypatch.setattr(_evaluation_results, "add_task_warnings", lambda study, recipe: study)
+    monkeypatch.setattr(evaluation_results, "add_task_warnings", lambda study, recipe: study)
     apparent = {name: {"value": 0.25} for name in ("brier", "rmse", "concordance", "accuracy")}
     fit = {"rows": 100, "validations": {"apparent": apparent}}
     write_json(tmp_path / "run.json", dict.fromkeys(run_folder._NEEDED) | {"regression": fit})
@@ -30,7 +30,7 @@ def record(tmp_path, monkeypatch):
         run = SimpleNamespace(recipe=recipe, where=tmp_path, facts={"engine": "federation"})
         pooled = Performance(rows=rows, measures={name: Estimate(value=each) for name, each in values.items()})
         validation = Validation(design="external", pooled=pooled, warnings=("earlier",))
-        _evaluation_results.record_evaluation(run, Study(sites={}, target="y", validations=(validation,)), {})
+        evaluation_results.record_evaluation(run, Study(sites={}, target="y", validations=(validation,)), {})
         return read_study(tmp_path)
 
     return record_study

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import ClientStatus, Status
+from quorate.engines.grpc.training_status import TrainingStatus
 from quorate.runs.federation import live_table
 
 

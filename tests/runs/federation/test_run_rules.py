@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.core._release_rules import RULES_OF_0_3, RULES_OF_0_4, RULES_OF_0_9, ReleaseRules
+from quorate.core.release_rules import RULES_OF_0_3, RULES_OF_0_4, RULES_OF_0_9, ReleaseRules
 from quorate.runs import run_folder
-from quorate.runs.federation._run_rules import RELOADING, read_columns
 from quorate.runs.federation.agreement import fingerprints
 from quorate.runs.federation.client import run_client
+from quorate.runs.federation.run_rules import RELOADING, read_columns
 from quorate.runs.recipe.recipe import resolve
 from tests.engines.federation_lab import create_identities, lab, run
 from tests.runs.federation.relay_lab import relay_lab

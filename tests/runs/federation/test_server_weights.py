@@ -9,10 +9,10 @@ from safetensors.torch import load_file, save_file
 import quorate
 from quorate.core.errors import Forbidden, RunError
 from quorate.core.files import file_sha256
-from quorate.engines.grpc._weights import download
+from quorate.engines.grpc.weights import download
 from quorate.runs import run_folder
-from quorate.runs.federation._server_weights import receive_weights
 from quorate.runs.federation.agreement import _identify_untrained_weights
+from quorate.runs.federation.server_weights import receive_weights
 from quorate.runs.recipe.recipe import parse
 from tests.engines.federation_lab import create_identities, lab
 from tests.runs.federation.given_model import SCRIPT, SECURE, format_recipe, run_real, run_simulated, write_model

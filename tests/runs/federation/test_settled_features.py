@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import Forbidden
-from quorate.runs.federation._settled_features import require_requested_columns
+from quorate.runs.federation.settled_features import require_requested_columns
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,8 @@ import pytest
 from quorate.core import limits
 from quorate.core.log import Problem
 from quorate.runs import run as runs
-from quorate.runs.memory import estimates, forecast, shortage
+from quorate.runs.memory import estimates, shortage
+from quorate.runs.peak_memory import forecast
 from quorate.runs.recipe.recipe import load
 from tests.commands import call, write_recipe
 

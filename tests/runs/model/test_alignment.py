@@ -7,14 +7,14 @@ from sklearn.metrics import log_loss
 import quorate
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.runs import final_model, run_folder
-from quorate.runs._model.predictor import as_table
+from quorate.runs.model.predictor import as_table
 from quorate.serving.click_predictions import ClickModel, RunningMeasures
 from quorate.serving.prediction_files import _require_alignment, to_csv
 from quorate.serving.private.table_schema import describe_table, read_table
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.readers.click_logs import HEADER
-from quorate.tasks.streaming._prediction import StreamReader
 from quorate.tasks.streaming.columns import Schema
+from quorate.tasks.streaming.prediction import StreamReader
 from tests.runs.model.samples import train, write_table
 
 

@@ -1,7 +1,7 @@
 """A card shows users' names as text, and holds no path."""
 
-from quorate.runs._model.card import _escape
-from quorate.runs._model.exports import _read_front_matter
+from quorate.runs.model.card import _escape
+from quorate.runs.model.exports import _read_front_matter
 
 
 def test_names_keep_their_characters_but_have_no_effect():

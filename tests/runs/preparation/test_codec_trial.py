@@ -9,7 +9,7 @@ import torch
 from quorate.core.errors import RecipeError
 from quorate.exchange.codecs import Plain
 from quorate.exchange.exchange import Exchange
-from quorate.runs._preparation.codec_trial import try_own_codecs
+from quorate.runs.preparation.codec_trial import try_own_codecs
 from tests.commands import refusal, write_recipe
 
 

@@ -7,15 +7,15 @@ from pydantic import create_model
 
 from quorate.core.errors import RecipeError
 from quorate.core.settings import TrainingSettings
-from quorate.runs import _preparation
-from quorate.runs._preparation import component_trial
-from quorate.runs._preparation.setting_checks import refuse_unused
+from quorate.runs import preparation
 from quorate.runs.engines import create_engine
 from quorate.runs.forecast import summary
-from quorate.runs.recipe._run_parts import RunOutline
-from quorate.runs.recipe._used_settings import find_unused
+from quorate.runs.preparation import component_trial
+from quorate.runs.preparation.setting_checks import refuse_unused
 from quorate.runs.recipe.recipe import SETTINGS
+from quorate.runs.recipe.run_parts import RunOutline
 from quorate.runs.recipe.schema import OF_PROGRAM, PARTS
+from quorate.runs.recipe.used_settings import find_unused
 from quorate.runs.run import resume, simulate
 from quorate.runs.run_folder import read_run_recipe
 from tests.commands import stop_at
@@ -154,7 +154,7 @@ def test_every_table_and_key_has_a_part_that_reads_it():
 def test_stored_run_with_an_unused_setting_resumes(tmp_path, monkeypatch):
     recipe = build_recipe(make_plain_tables("gossip"), TREE)
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(_preparation, "refuse_unused", lambda *_: None)
+        earlier_release.setattr(preparation, "refuse_unused", lambda *_: None)
         with pytest.raises(KeyboardInterrupt):
             simulate(recipe, 4, tmp_path / "run", progress=stop_at(3))
     assert resume(tmp_path / "run")["steps"] == 4

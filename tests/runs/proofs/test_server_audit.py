@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.proofs.commitments import CLIENT_FILE, FILE, CommittedRound, read
-from quorate.runs.proofs.round_archive import archive_path
+from quorate.runs.federation.round_archive import archive_path
 from quorate.runs.proofs.server_audit import audit
 from tests.proofs.served import CLIENT, RECIPE, ROUND, dropped, half_samples, same, scaled, serve
 

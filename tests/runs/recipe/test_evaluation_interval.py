@@ -6,9 +6,9 @@ import pytest
 import torch
 
 import quorate
-from quorate.core._release_rules import ReleaseRules
+from quorate.core.release_rules import ReleaseRules
 from quorate.runs import run_folder
-from quorate.runs.recipe._evaluation_interval import settle_evaluation_interval
+from quorate.runs.recipe.evaluation_interval import settle_evaluation_interval
 from quorate.runs.recipe.recipe import resolve
 
 

@@ -6,8 +6,8 @@ import pytest
 import tomli_w
 
 from quorate.core.errors import RecipeError, RunError
-from quorate.runs.recipe._evaluation_recipe import add_defaults
-from quorate.runs.recipe._fitted_regression import inherit_regression, read_regression
+from quorate.runs.recipe.evaluation_recipe import add_defaults
+from quorate.runs.recipe.fitted_regression import inherit_regression, read_regression
 
 
 def test_an_evaluation_inherits_time_and_group_but_not_rows(tmp_path):

@@ -7,9 +7,9 @@ import tomli_w
 
 from quorate.core.errors import RecipeError
 from quorate.runs.recipe import recipe as recipes
-from quorate.runs.recipe._plans import find_plan
+from quorate.runs.recipe.plans import find_plan
 from quorate.sites.queue.entries import Queue
-from quorate.tasks._disclosure.tables.plan import read_plan
+from quorate.tasks.disclosure.tables.plan import read_plan
 
 PLAN = {
     "name": "trial: part 1",

@@ -5,7 +5,7 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.runs.federation.common_task import agreed_task_settings
-from quorate.tasks.tabular._regression_models import Risks, UnusedRisks
+from quorate.tasks.tabular.regression_models import Risks, UnusedRisks
 from tests.sites.site.requests import make_recipe
 
 TASK = """

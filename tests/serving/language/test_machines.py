@@ -12,11 +12,11 @@ from quorate.core.errors import RecipeError
 from quorate.core.tiers import Tier
 from quorate.network.identity import provisioning
 from quorate.serving.endpoint.http_endpoint import Endpoint, listening
-from quorate.serving.endpoint.start import Asked, running
 from quorate.serving.language import model
 from quorate.serving.language.client import stream_from_server
 from quorate.serving.language.placement import Division, to_placement
 from quorate.serving.placement import plan
+from quorate.serving.start import Asked, running
 from quorate.serving.tiers.batching import BatchSettings
 from quorate.tasks.language.generation import Sampling, generate_text
 from tests import emulated_gpu

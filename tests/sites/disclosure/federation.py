@@ -30,15 +30,15 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation import client, common_task
 from quorate.runs.federation import server as real_server
-from quorate.runs.federation._evaluation_results import record_evaluation
+from quorate.runs.federation.evaluation_results import record_evaluation
 from quorate.runs.federation.regression_results import record_regression
 from quorate.runs.open_run import OpenRun, build_program
 from quorate.runs.privacy_ledger import with_budget
 from quorate.runs.validation.federation import FederatedFolds
+from quorate.sites.home.rules import Rules
+from quorate.sites.home.site import Training, now
 from quorate.sites.queue.recipes import load_queued_recipe, min_clients_to_start, with_cohort
 from quorate.sites.site import work
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import Training, now
 from quorate.statistics.results import Study, read_study
 from quorate.tasks.data_gate import gate
 from tests.sites.disclosure import shortcuts
@@ -155,8 +155,8 @@ class Federation:
         patch.setattr(client, "FederationClient", network.connect)
         patch.setattr(common_task, "listening", network.listen)
         patch.setattr(common_task, "ask", network.ask)
-        patch.setattr("quorate.runs.federation._run_rules.ask", network.ask)
-        patch.setattr("quorate.runs.federation._run_rules._STARTING", 0)
+        patch.setattr("quorate.runs.federation.run_rules.ask", network.ask)
+        patch.setattr("quorate.runs.federation.run_rules._STARTING", 0)
         patch.setattr(gate, "_gates", _SeparateGates([None]))
         _record_queries(patch, network.transcript)
         shortcuts.skip_slow_work(patch)

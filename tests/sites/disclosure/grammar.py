@@ -2,7 +2,7 @@
 
 import ast
 
-from quorate.tasks._formula import atoms, terms
+from quorate.tasks.formula import atoms, terms
 from tests.sites.disclosure.population import CATEGORIES, MARKS, SCALES
 
 _OF_CATEGORIES = ("C", "factor")

@@ -5,7 +5,7 @@ from collections import Counter
 import numpy as np
 
 from quorate.federated.statistics import is_query
-from quorate.privacy import _threshold_tests
+from quorate.privacy import threshold_tests
 from quorate.statistics.regression.site_sums import unpack
 from tests.sites.disclosure.solvers import follow_search
 from tests.sites.disclosure.solvers.signs import list_texts
@@ -52,7 +52,7 @@ def read_answer(label, query):
     found = {}
     if label.startswith("screening.tests"):
         for test in query.statistic.own_shapes:
-            has_passed, _ = _threshold_tests.decode_verdicts(each[test] for each in query.by_site.values())
+            has_passed, _ = threshold_tests.decode_verdicts(each[test] for each in query.by_site.values())
             failed = ~has_passed
             tests = query.statistic.scope.list_tests(query.statistic.stage)[test]
             if tests.blocks is not None:  # the order within a block is secret
@@ -77,7 +77,7 @@ def _decode_periods(query):
     search = follow_search(query)
     shape = (search.count_tests(), search.steps * len(query.by_site) + 1, 2)
     messages = (each["tests"][: np.prod(shape)].reshape(shape) for each in query.by_site.values())
-    return _threshold_tests.decode_two_sided(messages)[0]
+    return threshold_tests.decode_two_sided(messages)[0]
 
 
 def _flatten(name, value, found):

@@ -6,9 +6,9 @@ import re
 import numpy as np
 
 from quorate.core.errors import RecipeError
-from quorate.tasks._formula.parsing import parse_formula
+from quorate.tasks.columns.conditions import parse_conditions
+from quorate.tasks.formula.parsing import parse_formula
 from quorate.tasks.records import Records
-from quorate.tasks.tabular.conditions import parse_conditions
 from tests.sites.disclosure.population import SCALES
 
 _BOUNDS = {"min": operator.ge, "max": operator.le, "above": operator.gt, "below": operator.lt}

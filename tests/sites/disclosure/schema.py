@@ -19,8 +19,8 @@ from quorate.core.files import parse_toml
 from quorate.federated.client import make_client
 from quorate.runs.federation.handshake import load_federated_training
 from quorate.runs.recipe.recipe import resolve
+from quorate.tasks.columns import conditions
 from quorate.tasks.columns.encoding import Feature
-from quorate.tasks.tabular import conditions
 from tests.sites.disclosure import shortcuts
 from tests.sites.disclosure.federation import FILE, format_recipe, write_table
 from tests.sites.disclosure.grammar import Grammar
@@ -39,7 +39,7 @@ def list_keys(study):
     if study["program"]["name"] == "regression":
         owners["program"] = registry.find("program", "regression", Path())
     if "plan" in study:
-        owners["plan"] = importlib.import_module("quorate.tasks._disclosure.tables.plan").AnalysisPlan
+        owners["plan"] = importlib.import_module("quorate.tasks.disclosure.tables.plan").AnalysisPlan
     return {(table, key): hint for table, owner in owners.items() for key, hint in _list_types(owner).items()}
 
 

@@ -8,13 +8,13 @@ import torch
 
 from quorate.core import limits, registry
 from quorate.privacy.secure_aggregation import Phase
-from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, SURVIVED
-from quorate.privacy.secure_aggregation._vaults import ClientSecrets
+from quorate.privacy.secure_aggregation.common.pairwise_graph import ABSENT, SURVIVED
+from quorate.privacy.secure_aggregation.common.vaults import ClientSecrets
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from quorate.runs.federation import agreement, client, common_task
 from quorate.sites.site import work
 from quorate.tasks.columns import ByName, files, kinds
-from quorate.tasks.data_gate import _identities
+from quorate.tasks.data_gate import identities
 from quorate.tasks.readers.old_reading import is_old_reading
 
 _list_settings = functools.cache(registry.settings)
@@ -61,7 +61,7 @@ def cache_parsing(patch, cache):
             cache[key] = dict(cleaned.columns)
         return cleaned
 
-    name_rows = _identities._name_rows
+    name_rows = identities._name_rows
 
     def name_rows_once(columns, seen):
         key = ("names", tuple(seen.items()), *map(_freeze, columns))
@@ -72,7 +72,7 @@ def cache_parsing(patch, cache):
         seen |= counts
         return names
 
-    patch.setattr(_identities, "_name_rows", name_rows_once)
+    patch.setattr(identities, "_name_rows", name_rows_once)
     memoize(files, "read_delimited", lambda path, *others: (path, path.read_bytes(), repr(others)))
     patch.setattr(files, "_drop_non_data_rows", clean_once)
     memoize(kinds, "_decimal_mark", lambda table: (table.point, *map(_freeze, table.columns.values())))

@@ -8,8 +8,8 @@ import pytest
 
 from quorate.core import settings
 from quorate.core.errors import RecipeError
-from quorate.tasks._formula import atoms, terms
-from quorate.tasks._formula.parsing import parse_formula
+from quorate.tasks.formula import atoms, terms
+from quorate.tasks.formula.parsing import parse_formula
 from tests.sites.disclosure import schema
 from tests.sites.disclosure.grammar import Grammar
 from tests.sites.disclosure.population import draw_person

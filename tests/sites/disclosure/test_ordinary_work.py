@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from quorate.core.files import parse_toml
-from quorate.sites.site.rules import Rules
+from quorate.sites.home.rules import Rules
 from tests.sites.disclosure import ordinary
 from tests.sites.disclosure.federation import FILE, Federation
 from tests.sites.disclosure.operators import approve_requests

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from quorate.sites.site.site import Setup, Site, Training
+from quorate.sites.home.site import Setup, Site, Training
 
 RECIPE = (
     "[privacy]\nsecure_aggregation = true\nexample_clip_norm = 1.0\nexample_noise_multiplier = 1.0\nmax_epsilon = 4.0\n"

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import QuorateError
 from quorate.core.files import to_json
+from quorate.sites.disclosure.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SECURE_AGGREGATION
+from quorate.sites.home.rules import Statements
 from quorate.sites.officer import report as reports
 from quorate.sites.officer import withdrawal
-from quorate.sites.site.exit_gate import DERIVABLE, ENCRYPTED_ROWS, OWN_NOISE, SECURE_AGGREGATION
-from quorate.sites.site.rules import Statements
 from tests.sites.officer.homes import RECIPE, REFUSED, RULES, add, site_in
 from tests.sites.officer.page_text import text_of
 

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from quorate.core.jsonl import write_lines
-from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import Status
-from quorate.sites.pages import _loops, markup
-from quorate.sites.pages._loops import _render
+from quorate.engines.grpc.training_status import TrainingStatus
+from quorate.sites.pages import loops, markup
+from quorate.sites.pages.loops import _render
 
 
 @pytest.mark.parametrize("is_live", [True, False])
@@ -35,9 +35,9 @@ def test_only_an_accuracy_from_0_to_1_is_drawn_in_percent(name, first, last, sho
 
 def test_a_report_lists_the_last_30_problems_and_notes_with_the_latest_first(tmp_path, monkeypatch):
     status = Status("run", "over", 3, None, 9.0, None, None, (), training=TrainingStatus(8))
-    monkeypatch.setattr(_loops, "read_facts", lambda where: {})
-    monkeypatch.setattr(_loops, "read_recorded", lambda where: SimpleNamespace(curves={}, describe=lambda *_: status))
+    monkeypatch.setattr(loops, "read_facts", lambda where: {})
+    monkeypatch.setattr(loops, "read_recorded", lambda where: SimpleNamespace(curves={}, describe=lambda *_: status))
     events = [{"step": step, "text" if step % 2 else "note": "something"} for step in range(32)]
     write_lines(tmp_path / "events.jsonl", [*events, {"step": 32, "joined": "north"}])
-    page = _loops.write_report(tmp_path, tmp_path / "report.html").read_text()
+    page = loops.write_report(tmp_path, tmp_path / "report.html").read_text()
     assert re.findall(r'data-name="step">(\d+)', page) == [str(step) for step in range(31, 1, -1)]

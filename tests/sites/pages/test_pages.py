@@ -14,9 +14,9 @@ from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.sites.home.site import Site, Training, now
 from quorate.sites.pages import operator_page, site_page
 from quorate.sites.queue.entries import Queue
-from quorate.sites.site.site import Site, Training, now
 from tests.network.conftest import healthy  # noqa: F401
 from tests.runs.report.study.studies import make_study, write_study_run
 

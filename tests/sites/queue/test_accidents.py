@@ -17,7 +17,7 @@ from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation.operators import Ports
-from quorate.sites._disclosure.requests.refusals import FIXED_TEXT
+from quorate.sites.disclosure.refusals import FIXED_TEXT
 from quorate.sites.protocol import Connection, Decision, Rejected, Report
 from quorate.sites.queue import board, offers, serve
 from quorate.sites.queue.entries import Queue

@@ -17,13 +17,13 @@ from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation.operators import Ports
+from quorate.sites.home.site import Site
 from quorate.sites.queue import entries, offers, recipes, serve
 from quorate.sites.queue.entries import OVER, Queue
 from quorate.sites.queue.serve import QueueServer
 from quorate.sites.site import attend, work
 from quorate.sites.site.attend import Attendant
 from quorate.sites.site.processes import Processes
-from quorate.sites.site.site import Site
 from tests import emulated_gpu
 from tests.network.conftest import healthy  # noqa: F401
 from tests.sites.queue.queued_training import RECIPE, when

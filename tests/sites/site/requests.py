@@ -4,7 +4,7 @@ from functools import cache
 from pathlib import Path
 
 from quorate.runs.recipe.recipe import parse
-from quorate.sites.site.site import Site, Training
+from quorate.sites.home.site import Site, Training
 
 TABLE = 'task = {name = "table", file = "ward.csv", target = "sick"}'
 TRAINING = 'optimizer = {name = "sgd", lr = 0.1}\nprogram.name = "federated"\nprogram.rounds = 2'

@@ -14,12 +14,12 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.settings import PrivacySettings
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity
+from quorate.sites.home.account import Account, Entry, compute_spent, merge, today
+from quorate.sites.home.costs import cost_of_updates
+from quorate.sites.home.site import Site, Training
 from quorate.sites.protocol import Notice, Report
 from quorate.sites.queue.deposits import keep_deposits
-from quorate.sites.site.account import Account, Entry, compute_spent, merge, today
 from quorate.sites.site.account_copies import AccountCopies
-from quorate.sites.site.costs import cost_of_updates
-from quorate.sites.site.site import Site, Training
 
 
 def entry(times=1, days_ago=0, noise=2.0):

@@ -4,13 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.sites._disclosure.overlaps.guard import Held, OverlapChecks, OverlapGuard
-from quorate.sites._disclosure.requests.questions import review_request
-from quorate.sites._disclosure.requests.refusals import FIXED_TEXT, NEEDS_TRUE_VALUES, appears_to_wait
-from quorate.sites._disclosure.requests.true_values import TITLE, describe_true_values
-from quorate.sites._disclosure.training.update_rules import asks_for_true_rows, find_model_violations
-from quorate.sites.site._approval import Overlap
-from quorate.sites.site.rules import RuleBroken
+from quorate.sites.disclosure.overlaps.guard import Held, OverlapChecks, OverlapGuard
+from quorate.sites.disclosure.refusals import FIXED_TEXT, NEEDS_TRUE_VALUES, appears_to_wait
+from quorate.sites.disclosure.requests.questions import review_request
+from quorate.sites.disclosure.requests.true_values import TITLE, describe_true_values
+from quorate.sites.disclosure.training.update_rules import asks_for_true_rows, find_model_violations
+from quorate.sites.home.approval import Overlap
+from quorate.sites.home.rules import RuleBroken
 from tests.sites.site.requests import (
     LOCAL_NOISE,
     REGRESSION,

@@ -6,9 +6,9 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.network.identity import provisioning
+from quorate.sites.home.site import Training, now
 from quorate.sites.protocol import Notice, Offer
 from quorate.sites.site.attend import Attendant
-from quorate.sites.site.site import Training, now
 
 
 @pytest.fixture

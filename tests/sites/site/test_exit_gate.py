@@ -14,8 +14,9 @@ from dp_accounting.pld import PLDAccountant
 from quorate.core.errors import DataError
 from quorate.runs.federation import common_task
 from quorate.runs.recipe.recipe import parse
+from quorate.sites.disclosure import exit_gate, violations
 from quorate.sites.officer import report
-from quorate.sites.site import admission, exit_gate, violations
+from quorate.sites.site import admission
 from tests.sites.site.ward_site import CENTRAL, FEATURES, make_rules, write_table
 
 LOCAL = 'clip_norm = 1.0\nnoise = "local"\nnoise_multiplier = 4.0\nmax_epsilon = 2.0'

@@ -9,8 +9,8 @@ import pytest
 import tomli_w
 
 from quorate.runs import run_folder
-from quorate.runs._result_text import describe_briefly
-from quorate.sites.site.exit_gate import SiteGate
+from quorate.runs.result_text import describe_briefly
+from quorate.sites.disclosure.exit_gate import SiteGate
 from tests.commands import call
 from tests.sites.disclosure.federation import FILE, Federation, format_recipe
 

@@ -10,13 +10,13 @@ import torch
 
 from quorate.core.errors import DataError
 from quorate.federated import Request
-from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, SURVIVED
-from quorate.sites._disclosure.overlaps.guard import Held, OverlapGuard
-from quorate.sites._disclosure.overlaps.memory import SLOTS
-from quorate.sites._disclosure.requests.refusals import FIXED_TEXT
-from quorate.sites.site._event_log import select_events
+from quorate.privacy.secure_aggregation.common.pairwise_graph import ABSENT, SURVIVED
+from quorate.sites.disclosure.overlaps.guard import Held, OverlapGuard
+from quorate.sites.disclosure.overlaps.memory import SLOTS
+from quorate.sites.disclosure.refusals import FIXED_TEXT
 from quorate.sites.site.admission import Attempt
-from quorate.tasks._disclosure.people.identities import IdentifiedRecords
+from quorate.sites.site.event_log import select_events
+from quorate.tasks.people.identities import IdentifiedRecords
 from quorate.tasks.records import Schema, Variable
 from tests.sites.disclosure.federation import Federation, format_recipe
 from tests.sites.site.ward_site import FEATURES, make_rules, write_table

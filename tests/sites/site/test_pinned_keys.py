@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from quorate.privacy.secure_aggregation._vaults import identity
+from quorate.privacy.secure_aggregation.common.vaults import identity
 from tests.sites.disclosure.federation import FILE, Federation
 from tests.sites.site.ward_site import FEATURES
 

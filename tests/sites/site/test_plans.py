@@ -5,9 +5,9 @@ import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
 
+from quorate.sites.home.site import Training
 from quorate.sites.queue.recipes import load_queued_recipe
 from quorate.sites.site import work
-from quorate.sites.site.site import Training
 from tests.sites.disclosure.federation import FILE, Federation, format_recipe, write_table
 
 PLAN = {

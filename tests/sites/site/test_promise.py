@@ -16,11 +16,11 @@ from sklearn.metrics import roc_auc_score
 
 from quorate.core.log import Problem
 from quorate.network.identity.credentials import ClientIdentity
+from quorate.sites.home.promise import PROMISE, WITH_BUDGET, WITHOUT_BUDGET, describe_promise, read_promise
+from quorate.sites.home.request import read_request
+from quorate.sites.home.site import Setup
 from quorate.sites.officer import report
 from quorate.sites.pages import site_page
-from quorate.sites.site._promise import PROMISE, WITH_BUDGET, WITHOUT_BUDGET, describe_promise, read_promise
-from quorate.sites.site._request import read_request
-from quorate.sites.site.site import Setup
 from tests.commands import call
 from tests.docs.pages import File, session
 from tests.sites.disclosure import federation

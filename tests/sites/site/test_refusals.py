@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from quorate.sites._disclosure.requests.refusals import FIXED_TEXT
+from quorate.sites.disclosure.refusals import FIXED_TEXT
 from tests.sites.disclosure.federation import Federation, write_table
 from tests.sites.site.ward_site import FEATURES
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from quorate.federated.client import make_client
-from quorate.sites._disclosure.training.model_inputs import protect_inputs
+from quorate.sites.disclosure.training.model_inputs import protect_inputs
 from tests.sites.site.requests import TRUE_ROWS, make_recipe
 from tests.sites.site.ward_site import make_rules
 

@@ -9,10 +9,10 @@ import pytest
 
 from quorate.core.errors import RecipeError
 from quorate.network.identity.credentials import ClientIdentity
+from quorate.sites.home.request import describe_settings, format_approval
+from quorate.sites.home.site import Setup
 from quorate.sites.officer import report
 from quorate.sites.pages import site_page
-from quorate.sites.site._request import describe_settings, format_approval
-from quorate.sites.site.site import Setup
 from tests.commands import call
 from tests.sites.site.ward_site import FEATURES
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import QuorateError
-from quorate.sites.site.rules import load
+from quorate.sites.home.rules import load
 
 
 def written(folder, text):

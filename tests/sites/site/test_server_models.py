@@ -4,12 +4,12 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from quorate.core._pinned_weights import read_pinned_digest
 from quorate.core.files import file_sha256
+from quorate.core.pinned_weights import read_pinned_digest
 from quorate.runs.recipe.recipe import parse
+from quorate.sites.disclosure.violations import find_text_violations
+from quorate.sites.home.rules import Rules
 from quorate.sites.queue.entries import Queue, read_recipe
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.violations import find_text_violations
 from tests.sites.disclosure.federation import Federation
 from tests.sites.disclosure.operators import approve_requests
 
@@ -87,7 +87,7 @@ def test_approved_weights_are_trained_within_the_privacy_budget(tmp_path, monkey
         return tmp_path / "model.safetensors"
 
     approve_requests(monkeypatch)
-    monkeypatch.setattr("quorate.runs.federation._server_weights.download", download)
+    monkeypatch.setattr("quorate.runs.federation.server_weights.download", download)
     outcome = federation.run(text)
     assert outcome.state == "finished", outcome.why
     assert 0 < federation.places[0].site.spent_epsilon().total < 5

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.sites._disclosure.training.sharp_inputs import describe_sharp_inputs, require_reviewed_inputs
+from quorate.sites.disclosure.training.sharp_inputs import describe_sharp_inputs, require_reviewed_inputs
 from tests.sites.site.ward_site import FEATURES, make_rules
 from tests.tasks.tabular.tables import build_recipe
 

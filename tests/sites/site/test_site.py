@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import QuorateWarning
-from quorate.sites.site.site import Setup, Site, Training
+from quorate.sites.home.site import Setup, Site, Training
 
 
 def test_a_line_that_a_full_disk_has_cut_off_hides_no_others(tmp_path):

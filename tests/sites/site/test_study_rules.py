@@ -14,13 +14,13 @@ from quorate.federated import client as federated_client
 from quorate.federated.statistics.messages import Format, Reason, Sums
 from quorate.network.serialization import deserialize, map_tensor
 from quorate.runs.federation import client as client_module
+from quorate.sites.disclosure.study_rules import PeopleBound
+from quorate.sites.home.site import now
 from quorate.sites.officer import report
 from quorate.sites.site import work
-from quorate.sites.site.site import now
-from quorate.sites.site.study_rules import PeopleBound
-from quorate.statistics._disclosure.answers.cohort_rows import CohortView
-from quorate.statistics._disclosure.answers.gate import attach_support
-from quorate.statistics._disclosure.answers.support import Support
+from quorate.statistics.disclosure.answers.cohort_rows import CohortView
+from quorate.statistics.disclosure.answers.gate import attach_support
+from quorate.statistics.disclosure.answers.support import Support
 from tests.federated.statistics.world import Parts
 from tests.sites.site.ward_site import CENTRAL, FEATURES, make_rules, write_table
 

@@ -13,9 +13,9 @@ from benchmarks.support.pooled_study import MAX_ERRORS, measure_errors
 from quorate.runs import run_folder
 from quorate.runs.report.study.performance_file import write_performance
 from quorate.sites.site import work
-from quorate.sites.site._event_log import format_events, select_events
-from quorate.statistics._disclosure.screening import queries
-from quorate.statistics._screening.notes import NO_MEDIANS
+from quorate.sites.site.event_log import format_events, select_events
+from quorate.statistics.disclosure.screening import queries
+from quorate.statistics.screening.notes import NO_MEDIANS
 from tests.commands import call
 from tests.sites.disclosure.federation import FILE, Federation, format_recipe
 

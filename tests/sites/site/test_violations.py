@@ -8,9 +8,9 @@ import pytest
 
 from quorate.core.files import parse_toml
 from quorate.runs.recipe.recipe import parse
-from quorate.sites.site import violations
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import Spent
+from quorate.sites.disclosure import violations
+from quorate.sites.home.rules import Rules
+from quorate.sites.home.site import Spent
 
 RULES = {
     "tasks": ("table",),

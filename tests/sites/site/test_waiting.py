@@ -2,11 +2,11 @@
 
 import pytest
 
-from quorate.sites._disclosure.requests.refusals import FIXED_TEXT, appears_to_wait
-from quorate.sites.site._approval import Overlap
-from quorate.sites.site._remedies import add_remedy
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import Site, Training, now
+from quorate.sites.disclosure.refusals import FIXED_TEXT, appears_to_wait
+from quorate.sites.home.approval import Overlap
+from quorate.sites.home.rules import Rules
+from quorate.sites.home.site import Site, Training, now
+from quorate.sites.site.remedies import add_remedy
 
 
 @pytest.mark.parametrize("overlap", [None, Overlap(recipe="", files={}, covers=("rows",))])

@@ -10,9 +10,9 @@ from quorate.engines.grpc.client_runtime import compute_reply
 from quorate.engines.grpc.client_storage import ClientStore
 from quorate.federated import Request
 from quorate.runs.federation import client as client_module
+from quorate.sites.home.rules import Rules
+from quorate.sites.home.site import Training, now
 from quorate.sites.site import work
-from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import Training, now
 
 FEATURES = """
 l2 = 0.01

@@ -12,10 +12,10 @@ from benchmarks.support.simulated_studies import Sample, _Given, compute_measure
 from quorate.core.prng import Rand
 from quorate.federated.statistics.attempts import _is_void
 from quorate.statistics import Disclosure, Site, evaluation, run_locally
-from quorate.statistics._disclosure.answers import metric_reports
-from quorate.statistics._disclosure.answers.predictions import ComparisonView
-from quorate.statistics.evaluation.predictions import Source
+from quorate.statistics.disclosure.answers import metric_reports
+from quorate.statistics.disclosure.answers.predictions import ComparisonView
 from quorate.statistics.evaluation.text import _describe_briefly
+from quorate.statistics.inputs.predictions import Source
 from quorate.statistics.results import Estimate
 
 RULES = Disclosure(has_rules=True, min_sites=3, own_min_cell=5)

@@ -6,9 +6,9 @@ import numpy as np
 
 from quorate.core.prng import Rand
 from quorate.statistics import Site, run_locally
-from quorate.statistics.regression.design import RegressionSettings, build_design
+from quorate.statistics.inputs.design import RegressionSettings, build_design
+from quorate.statistics.inputs.models import Models
 from quorate.statistics.regression.fit import build_statistics, fit_regression
-from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.summary import summarize_fit
 from quorate.tasks.records import Records, Schema, Variable
 

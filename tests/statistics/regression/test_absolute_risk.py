@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from benchmarks.support.simulated_cohorts import draw_rows
-from quorate.statistics._disclosure.answers.exits import Grid
-from quorate.statistics._grid_counts import search_grid
-from quorate.statistics.regression._absolute_risk import BaselineBounds, bound_risks
+from quorate.statistics.disclosure.answers.exits import Grid
+from quorate.statistics.grid_counts import search_grid
+from quorate.statistics.regression.absolute_risk import BaselineBounds, bound_risks
 from quorate.statistics.regression.fit import fit_regression
 from quorate.statistics.regression.plan import plan_regression
 from tests.statistics.trials import RULES, Trial

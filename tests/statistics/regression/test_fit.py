@@ -5,8 +5,8 @@ import pytest
 
 from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.statistics import Answers
+from quorate.statistics.inputs.models import Models
 from quorate.statistics.regression.fit import build_statistics, fit_regression
-from quorate.statistics.regression.models import Models
 from tests.statistics.regression.studies import FAMILIES, TRUTH, assert_equal_fits, column, simulate
 
 pytestmark = pytest.mark.integration

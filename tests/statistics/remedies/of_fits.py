@@ -32,7 +32,7 @@ def _list_of_maximum():
         without = trial.change(task={"formula": "sick ~ age"})
         yield Remedy("findings: Remove a predictor", trial, without, estimates(), "from `formula`")
     yield Remedy("findings: set `ridge = 1.0`", leaking, leaking.change(program={"ridge": 1.0}), has_terms("dose"))
-    yield Remedy("_checks/findings: known only afterwards", leaking, leaking.fit("sick ~ age"), estimates())
+    yield Remedy("checks/findings: known only afterwards", leaking, leaking.fit("sick ~ age"), estimates())
 
     quasi = regress("sick ~ age + ward", rows=overwrite(ROWS, ROWS.ward == "c", sick=0), study=OPEN)
     joined = quasi.change(site_file='[columns.ward]\nvalues = {a = "a", b = "b", c = "b"}')
@@ -71,7 +71,7 @@ def _list_of_errors():
     yield Remedy("findings: Choose another column", one_group, one_group.change(task={"group": "key"}), robust)
 
     repeated = LINEAR.change(rows=TWICE.assign(patient_id=TWICE.key))
-    source = "_checks/findings: name that column"
+    source = "checks/findings: name that column"
     yield Remedy(source, repeated, repeated.change(task={"group": "patient_id"}), robust, "`group` in [task]")
     yield Remedy(source, repeated.plan(), repeated.plan(person="patient_id"), robust, "`person` in [plan]")
     unnamed = LINEAR.change(rows=TWICE, rules={})
@@ -112,34 +112,34 @@ def _list_of_checks():
     by_dose = regress("cost ~ age + dose")
     clean = estimates(pooled=lambda rows: ROWS)
     scaled = by_dose.change(rows=overwrite(ROWS, AT_LAST_SITE, dose=ROWS.dose * 1000))
-    yield Remedy("_checks/findings: as `factor`", scaled, _map(scaled, "[columns.dose]\nfactor = 0.001"), clean)
+    yield Remedy("checks/findings: as `factor`", scaled, _map(scaled, "[columns.dose]\nfactor = 0.001"), clean)
     shifted = by_dose.change(rows=overwrite(ROWS.assign(dose=ROWS.dose + 50), AT_LAST_SITE, dose=ROWS.dose + 65))
-    yield Remedy("_checks/findings: Check its unit", shifted, by_dose, clean)
+    yield Remedy("checks/findings: Check its unit", shifted, by_dose, clean)
     constant = by_dose.change(rows=overwrite(ROWS, AT_LAST_SITE, dose=5.0))
-    yield Remedy("_checks/findings: how it was exported", constant, by_dose, clean)
+    yield Remedy("checks/findings: how it was exported", constant, by_dose, clean)
     marked = by_dose.change(rows=overwrite(ROWS, range(2, 45, 3), dose=999.0))
     goal = estimates(pooled=lambda rows: rows[rows.dose < 999])
-    yield Remedy("_checks/findings: as `missing`", marked, _map(marked, "[columns.dose]\nmissing = [999]"), goal)
+    yield Remedy("checks/findings: as `missing`", marked, _map(marked, "[columns.dose]\nmissing = [999]"), goal)
 
     coded = regress("cost ~ age + sex", rows=overwrite(ROWS, AT_LAST_SITE & (ROWS.sex == "f"), sex="w"))
     yield Remedy(
-        "_checks/findings: coded differently", coded, _map(coded, '[columns.sex]\nvalues = {w = "f", m = "m"}'), clean
+        "checks/findings: coded differently", coded, _map(coded, '[columns.sex]\nvalues = {w = "f", m = "m"}'), clean
     )
     skewed = ROWS.assign(sex=np.where(ROWS.index % 5, "f", "m"))
     swapped = coded.change(rows=overwrite(skewed, AT_LAST_SITE, sex=skewed.sex.map({"f": "m", "m": "f"})))
     mapped = _map(swapped, '[columns.sex]\nvalues = {f = "m", m = "f"}')
-    yield Remedy("_checks/findings: codes are swapped", swapped, mapped, estimates(pooled=lambda rows: skewed))
+    yield Remedy("checks/findings: codes are swapped", swapped, mapped, estimates(pooled=lambda rows: skewed))
 
     blank = LOGISTIC.change(
         rows=ROWS.assign(sick=ROWS.sick.astype("Int64").mask(AT_LAST_SITE & (ROWS.index % 2 == 0) & (ROWS.sick == 0)))
     )
-    yield Remedy("_checks/findings: fill them in", blank, LOGISTIC, clean)
+    yield Remedy("checks/findings: fill them in", blank, LOGISTIC, clean)
     misspelt = LINEAR.change(task={"rows": {"ward": ["a", "bb"]}})
     goal = estimates(pooled=lambda rows: ROWS[ROWS.ward != "c"])
-    yield Remedy("_checks/findings: its spelling", misspelt, LINEAR.change(task={"rows": {"ward": ["a", "b"]}}), goal)
+    yield Remedy("checks/findings: its spelling", misspelt, LINEAR.change(task={"rows": {"ward": ["a", "b"]}}), goal)
     halves = regress("grade ~ age", rows=ROWS.assign(grade=pd.Series(np.where(ROWS.sick, 2.5, 0.5 + ROWS.index % 2))))
     goal = estimates(formula="sick ~ age")
-    yield Remedy("_checks/findings: name one as", halves, halves.change(task={"event": "2.5"}), goal, "`event` in")
+    yield Remedy("checks/findings: name one as", halves, halves.change(task={"event": "2.5"}), goal, "`event` in")
 
 
 def _map(trial, text):

@@ -118,7 +118,7 @@ def _list_of_rules():
     yield Remedy("messages: needs more people", pooled, pooled.fit("cost ~ age"), estimates())
     yield Remedy("study_rules: choose fewer terms", small, small.fit("cost ~ age"), estimates())
     wide = regress(
-        "cost ~ age + sex + ward", rules={}, limits={"quorate.statistics._screening.procedure.MAX_NUMBERS": 4_000}
+        "cost ~ age + sex + ward", rules={}, limits={"quorate.statistics.screening.procedure.MAX_NUMBERS": 4_000}
     )
     yield Remedy("procedure: choose fewer columns", wide, wide.fit("cost ~ age"), estimates(), "with `formula`")
 

@@ -88,7 +88,7 @@ def _list_of_sizes():
     wide = regress("cost ~ age + ward")
     listed = wide.change(task={"formula": None, "target": "cost", "predictors": ["age", "ward"]})
     limits = {
-        "design": {"quorate.statistics.regression.design.MAX_TERMS": 3},
+        "design": {"quorate.statistics.inputs.design.MAX_TERMS": 3},
         "fit": {"quorate.statistics.regression.fit.MAX_NUMBERS": 9},
     }
     for file, limit in limits.items():

@@ -7,8 +7,8 @@ import numpy as np
 from quorate.core.errors import RunError
 from quorate.federated.statistics.attempts import Attempts
 from quorate.federated.statistics.site import SiteStatistics
-from quorate.statistics._disclosure.answers import metric_reports
-from quorate.statistics._disclosure.screening import queries
+from quorate.statistics.disclosure.answers import metric_reports
+from quorate.statistics.disclosure.screening import queries
 from quorate.statistics.regression.site_sums import Moments
 from quorate.tasks.records import Variable
 from tests.statistics.remedies.goals import estimates, has_summary, lacks_warning

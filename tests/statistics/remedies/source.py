@@ -17,9 +17,9 @@ SOURCES = (
     "runs/federation/regression_results.py",
     "runs/federation/study.py",
     "runs/workloads/regression.py",
-    "sites/site/study_rules.py",
-    "sites/site/violations.py",
-    "tasks/tabular/_events.py",
+    "sites/disclosure/study_rules.py",
+    "sites/disclosure/violations.py",
+    "tasks/tabular/events.py",
 )
 _IMPERATIVE = re.compile(
     r"(?:^|[:,;] )(?:and |or |else )?(?:add|ask|change|check|choose|correct|exclude|fill|fit|give|include|leave|let"

@@ -11,7 +11,7 @@ CLAUSES = list_remedies()
 MODULES = (of_settings, of_fits, of_results, of_screening, of_sites, of_trainings)
 REMEDIES = [each for module in MODULES for each in module.list_remedies()]
 OF_WHOLE_STUDIES = (
-    "_checks/",
+    "checks/",
     "_grouped_rows:",
     "_omissions: `min_cell",
     "fit: lower",

@@ -5,13 +5,13 @@ from dataclasses import replace
 import numpy as np
 
 from quorate.core.settings import PrivacySettings, StudySettings
-from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
-from quorate.statistics._disclosure.screening.plan_tests import build_scope
-from quorate.statistics._disclosure.screening.screened import add_screening
-from quorate.statistics._screening.procedure import screen
+from quorate.privacy.secure_aggregation.common.vaults import SimulatedSecrets
+from quorate.statistics.disclosure.screening.plan_tests import build_scope
+from quorate.statistics.disclosure.screening.screened import add_screening
 from quorate.statistics.regression.plan import plan_regression
-from quorate.tasks._disclosure.tables.plan import PlannedStudy, PlanOutcomes, read_plan
-from quorate.tasks._formula.parsing import parse_formula
+from quorate.statistics.screening.procedure import screen
+from quorate.tasks.disclosure.tables.plan import PlannedStudy, PlanOutcomes, read_plan
+from quorate.tasks.formula.parsing import parse_formula
 from quorate.tasks.records import Schema, Variable
 from tests.statistics.screening.wards import JOBS, ROWS, RULES
 

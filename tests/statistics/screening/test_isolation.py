@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.tasks._formula.parsing import parse_formula
+from quorate.tasks.formula.parsing import parse_formula
 from tests.statistics.screening.wards import ROWS, Wards
 
 FORMULA = parse_formula("died ~ age + job * dose")

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from quorate.runs.report.study.coefficients import build_forest
-from quorate.statistics._screening.merging import Merges
-from quorate.statistics._screening.remedies import Remedies
 from quorate.statistics.results import Study
+from quorate.statistics.screening.merging import Merges
+from quorate.statistics.screening.remedies import Remedies
 from quorate.tasks.records import Variable
 from tests.sites.disclosure.federation import Federation, format_recipe
 from tests.statistics.screening.wards import PILOT, ROWS, Wards

@@ -7,9 +7,9 @@ import pytest
 
 from quorate.core.errors import DataError, Forbidden
 from quorate.core.settings import StudySettings
-from quorate.sites._disclosure.overlaps.plans import describe_coding
-from quorate.statistics._disclosure.screening.recoding import Recoding
-from quorate.statistics._screening.notes import list_changes, list_lost_groups
+from quorate.sites.disclosure.overlaps.plans import describe_coding
+from quorate.statistics.inputs.recoding import Recoding
+from quorate.statistics.screening.notes import list_changes, list_lost_groups
 from tests.statistics.screening.planned_wards import SCHEMA, screen_in_plan
 from tests.statistics.screening.wards import JOBS, PILOT, ROWS, RULES, Wards
 

@@ -8,8 +8,8 @@ import statsmodels.api as sm
 
 from quorate.core.errors import DataError
 from quorate.statistics import Disclosure
-from quorate.statistics._screening.remedies import Remedies
 from quorate.statistics.regression.weights import compute_parameters
+from quorate.statistics.screening.remedies import Remedies
 from tests.statistics.screening.wards import PILOT, ROWS, RULES, Wards
 
 MODES = {

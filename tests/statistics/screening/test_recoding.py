@@ -8,18 +8,18 @@ import pytest
 
 from quorate.core.prng import Rand
 from quorate.core.settings import StudySettings
-from quorate.sites._disclosure.overlaps.plans import describe_coding
+from quorate.sites.disclosure.overlaps.plans import describe_coding
 from quorate.statistics import Site, cohort, run_locally
-from quorate.statistics._disclosure.screening.cells import mark_finer
-from quorate.statistics._disclosure.screening.recoding import Recoding, asks_for_true_values, count_numbers
-from quorate.statistics._disclosure.screening.scope import Scope
-from quorate.statistics._screening import notes
-from quorate.statistics._screening.procedure import Screening
-from quorate.statistics.regression.design import RegressionSettings, build_design
-from quorate.statistics.regression.models import Models
+from quorate.statistics.disclosure.answers.cells import mark_finer
+from quorate.statistics.disclosure.screening.scope import Scope
+from quorate.statistics.inputs.design import RegressionSettings, build_design
+from quorate.statistics.inputs.models import Models
+from quorate.statistics.inputs.recoding import Recoding, asks_for_true_values, count_numbers
 from quorate.statistics.regression.site_sums import NewtonSums
 from quorate.statistics.regression.summary import _describe_changes
-from quorate.tasks._formula.parsing import parse_formula
+from quorate.statistics.screening import notes
+from quorate.statistics.screening.procedure import Screening
+from quorate.tasks.formula.parsing import parse_formula
 from quorate.tasks.records import Records, Schema, Variable
 from tests.disclosure.poisson_site import AT_ZERO, COUNTS, POISSON, make_site
 from tests.statistics.screening.wards import RULES

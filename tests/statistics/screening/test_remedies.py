@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.statistics._disclosure.screening.recoding import DECIMALS, Recoding
-from quorate.statistics._disclosure.screening.scope import COMBINATIONS, Scope
-from quorate.statistics._screening.remedies import Remedies
-from quorate.statistics.regression.design import RegressionSettings, build_design
+from quorate.statistics.disclosure.screening.scope import COMBINATIONS, Scope
+from quorate.statistics.inputs.design import RegressionSettings, build_design
+from quorate.statistics.inputs.recoding import DECIMALS, Recoding
+from quorate.statistics.screening.remedies import Remedies
 from quorate.tasks.records import Schema, Variable
 from tests.statistics.screening.wards import RULES
 

@@ -8,10 +8,10 @@ import pytest
 from quorate.core.errors import Forbidden
 from quorate.federated.statistics.messages import Reason
 from quorate.privacy.secure_aggregation import Refused
-from quorate.sites._disclosure.requests.content_rules import find_support, judge_support
-from quorate.sites.site.rules import Rules
-from quorate.statistics._disclosure.screening.recoding import Recoding
-from quorate.statistics._screening.procedure import screen
+from quorate.sites.disclosure.requests.content_rules import find_support, judge_support
+from quorate.sites.home.rules import Rules
+from quorate.statistics.inputs.recoding import Recoding
+from quorate.statistics.screening.procedure import screen
 from tests.statistics.screening.wards import RULES, Wards
 
 

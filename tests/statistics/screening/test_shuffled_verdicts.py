@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.statistics._disclosure.screening.scope import COMBINATIONS
-from quorate.statistics._screening import procedure
-from quorate.tasks._formula.parsing import parse_formula
+from quorate.statistics.disclosure.screening.scope import COMBINATIONS
+from quorate.statistics.screening import procedure
+from quorate.tasks.formula.parsing import parse_formula
 from tests.statistics.screening.wards import PILOT, ROWS, Wards
 
 

@@ -9,20 +9,20 @@ from sklearn.linear_model import LogisticRegression
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.settings import PrivacySettings, StudySettings
-from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
+from quorate.privacy.secure_aggregation.common.vaults import SimulatedSecrets
 from quorate.statistics import Answers, Disclosure, cohort
-from quorate.statistics._disclosure.answers.exits import Grid, _Series
-from quorate.statistics._disclosure.screening import queries
-from quorate.statistics._disclosure.screening.counting import count_for_tests
-from quorate.statistics._disclosure.screening.plan_tests import build_scope
-from quorate.statistics._disclosure.screening.recoding import Recoding
-from quorate.statistics._disclosure.screening.scope import COMBINATIONS, Scope
-from quorate.statistics._disclosure.screening.screened import add_screening
-from quorate.statistics._disclosure.screening.tails import _choose_scale, count_tails
-from quorate.statistics._screening.procedure import screen, screen_and_describe
+from quorate.statistics.disclosure.answers.exits import Grid, _Series
+from quorate.statistics.disclosure.screening import queries
+from quorate.statistics.disclosure.screening.counting import count_for_tests
+from quorate.statistics.disclosure.screening.plan_tests import build_scope
+from quorate.statistics.disclosure.screening.scope import COMBINATIONS, Scope
+from quorate.statistics.disclosure.screening.screened import add_screening
+from quorate.statistics.disclosure.screening.tails import _choose_scale, count_tails
+from quorate.statistics.inputs.recoding import Recoding
 from quorate.statistics.regression.plan import plan_regression
 from quorate.statistics.results import Regression
-from quorate.tasks._formula.parsing import parse_formula
+from quorate.statistics.screening.procedure import screen, screen_and_describe
+from quorate.tasks.formula.parsing import parse_formula
 from quorate.tasks.records import Variable
 from tests.statistics.screening.planned_wards import SCHEMA, screen_in_plan
 from tests.statistics.screening.wards import ROWS, RULES, Wards

@@ -7,16 +7,16 @@ import numpy as np
 
 from quorate.core.prng import Rand
 from quorate.core.settings import PrivacySettings, StudySettings
-from quorate.privacy.secure_aggregation._complete_sums import SURVIVED
-from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
+from quorate.privacy.secure_aggregation.common.complete_sums import SURVIVED
+from quorate.privacy.secure_aggregation.common.vaults import SimulatedSecrets
 from quorate.statistics import Disclosure, Site, cohort, run_locally
-from quorate.statistics._disclosure.screening.scope import Scope
-from quorate.statistics._disclosure.screening.screened import add_screening
-from quorate.statistics._screening.procedure import screen
+from quorate.statistics.disclosure.screening.scope import Scope
+from quorate.statistics.disclosure.screening.screened import add_screening
 from quorate.statistics.regression.fit import fit_regression
 from quorate.statistics.regression.plan import plan_regression
 from quorate.statistics.regression.summary import summarize_fit
-from quorate.tasks._disclosure.people.identities import identify_records
+from quorate.statistics.screening.procedure import screen
+from quorate.tasks.people.identities import identify_records
 from quorate.tasks.records import Records, Schema, Variable
 
 RULES = Disclosure(has_rules=True, min_sites=3, min_pair=3, max_leverage=0.95)

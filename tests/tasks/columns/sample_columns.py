@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quorate.tasks.columns.files import read
 from quorate.tasks.columns.kinds import parse_columns
-from quorate.tasks.columns.settings import ColumnSettings
+from quorate.tasks.data_gate.column_settings import ColumnSettings
 
 
 def columns(folder, cells, **settings):

@@ -9,11 +9,11 @@ import torch
 
 from quorate.core.errors import RecipeError
 from quorate.tasks.columns import ByName, counting, shared
-from quorate.tasks.columns._derived_choice import Distribution, add_derived
-from quorate.tasks.columns._trained import list_far_values
+from quorate.tasks.columns.derived_choice import Distribution, add_derived
 from quorate.tasks.columns.encoding import Feature, inputs
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.tabular._derived_agreement import settle_derived
+from quorate.tasks.columns.trained import list_far_values
+from quorate.tasks.tabular.derived_agreement import settle_derived
 from tests.tasks.tabular.tables import draw_trips, encode, load
 
 

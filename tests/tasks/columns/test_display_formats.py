@@ -1,7 +1,7 @@
 import polars as pl
 import pytest
 
-from quorate.tasks.columns._display_formats import convert_times
+from quorate.tasks.columns.display_formats import convert_times
 
 
 @pytest.mark.parametrize(

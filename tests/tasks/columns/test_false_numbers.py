@@ -13,10 +13,10 @@ from quorate.runs import run_folder
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.runs.recipe.recipe import resolve
 from quorate.serving.private.table_schema import describe_table, read_table
-from quorate.statistics.regression.design import read_numbers
+from quorate.statistics.inputs.design import read_numbers
 from quorate.tasks.columns.shared import SharedColumn, merge_schemas
+from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.columns.tables import read_rows
-from quorate.tasks.data.split_options import SplitOptions, use_split_options
 from quorate.tasks.records import Variable
 from tests.tasks.columns.sample_columns import columns, repeated
 

@@ -9,10 +9,10 @@ import xlsxwriter
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns.files import read
+from quorate.tasks.columns.gated_tables import read_guarded
+from quorate.tasks.columns.guard import guard_data
 from quorate.tasks.columns.tables import read_rows
 from quorate.tasks.data_gate import DataRules
-from quorate.tasks.data_gate.guard import guard_data
-from quorate.tasks.data_gate.tables import read_guarded
 
 EXPECTED = {"name": ["Ann", "Bob", "Zoë"], "age": ["5", None, "7"]}
 PLAIN = "name,age\nAnn,5\nBob,\nZoë,7\n"

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from quorate.tasks.columns._holidays import find_holidays
 from quorate.tasks.columns.encoding import Feature
+from quorate.tasks.columns.holidays import find_holidays
 from tests.tasks.tabular.tables import encode
 
 NAMES = ("01-01", "11-22 Thu")

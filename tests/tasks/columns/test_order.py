@@ -3,13 +3,13 @@
 import polars as pl
 import pytest
 
-from quorate.tasks.columns._order import choose_order, decode_order, read_declared_order, unite_orders
-from quorate.tasks.columns._variables import Variable
-from quorate.tasks.columns.deviations import suppress_small_counts
 from quorate.tasks.columns.encoding import fit_input_feature
 from quorate.tasks.columns.files import read
 from quorate.tasks.columns.kinds import parse_columns
+from quorate.tasks.columns.order import choose_order, decode_order, read_declared_order, unite_orders
 from quorate.tasks.columns.shared import count_rows, disclose_columns, features, merge_schemas
+from quorate.tasks.columns.variables import Variable
+from quorate.tasks.data.deviations import suppress_small_counts
 
 STATES = ("fully alert", "drowsy", "unconscious")
 

@@ -7,12 +7,12 @@ import pytest
 
 from quorate.core import extras
 from quorate.core.errors import DataError, RecipeError
-from quorate.tasks.columns import _readstat
+from quorate.tasks.columns import readstat
 from quorate.tasks.columns.description import describe_column
 from quorate.tasks.columns.files import read
+from quorate.tasks.columns.guard import guard_data
 from quorate.tasks.columns.tables import read_rows
 from quorate.tasks.data_gate import DataRefused, DataRules
-from quorate.tasks.data_gate.guard import guard_data
 
 pyreadstat = pytest.importorskip("pyreadstat")
 pytestmark = pytest.mark.integration
@@ -75,9 +75,9 @@ def test_a_catalog_gives_labels_if_the_rules_allow_it(tmp_path, monkeypatch):
     pyreadstat.write_xport(FRAME, tmp_path / "a.xpt", variable_format={"died": "STATUS5."})
     catalog = tmp_path / "formats.sas7bcat"
     catalog.touch()  # pyreadstat writes no catalogs
-    parse = _readstat._parse
+    parse = readstat._parse
     parsed = {"formats": {"STATUS.": [[0.0, "alive"], [1.0, "dead"]]}}, None
-    monkeypatch.setattr(_readstat, "_parse", lambda path, *rest: parsed if path == catalog else parse(path, *rest))
+    monkeypatch.setattr(readstat, "_parse", lambda path, *rest: parsed if path == catalog else parse(path, *rest))
     with guard_data(DataRules(tmp_path, never=("age",))) as gate:
         assert values(read_rows(tmp_path, "a.xpt"))["died"] == EXPECTED["died"]
     assert str(catalog) in gate.files

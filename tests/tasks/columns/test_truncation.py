@@ -3,10 +3,10 @@ import gzip
 import pytest
 
 from quorate.core.errors import DataError
+from quorate.tasks.columns.guard import guard_data
+from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.columns.tables import read_rows
-from quorate.tasks.data.split_options import SplitOptions, use_split_options
 from quorate.tasks.data_gate import DataRules
-from quorate.tasks.data_gate.guard import guard_data
 
 START = "name,age,ward\nZoë Miller,5,east\nBob Smith,6,west\n"
 ENCODERS = [str.encode, lambda text: text.encode("utf-16"), lambda text: gzip.compress(text.encode())]

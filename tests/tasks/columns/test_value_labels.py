@@ -5,9 +5,9 @@ import pytest
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
-from quorate.tasks.columns._variables import Variable
 from quorate.tasks.columns.kinds import parse_columns
-from quorate.tasks.columns.settings import ColumnSettings
+from quorate.tasks.columns.variables import Variable
+from quorate.tasks.data_gate.column_settings import ColumnSettings
 
 DIED = {"1": "alive", "2": "dead", "9": "unknown"}
 

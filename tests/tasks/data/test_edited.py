@@ -7,7 +7,7 @@ from torch.utils.data import default_collate
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.tasks.data import Data
-from quorate.tasks.data._edited import append_samples, edit_samples
+from quorate.tasks.data.edited import append_samples, edit_samples
 from quorate.tasks.data.samples import Samples
 
 PAIRS = [(torch.tensor([10.0 + each]), each) for each in range(4)]

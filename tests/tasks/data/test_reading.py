@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from quorate.core.errors import DataError
-from quorate.tasks.data import Data, _reading
-from quorate.tasks.data._reading import (
+from quorate.tasks.data import Data, reading
+from quorate.tasks.data.reading import (
     digest_batch,
     is_one_row,
     load_into_memory,
@@ -61,7 +61,7 @@ def test_samples_with_targets_of_unequal_lengths_stay_lazy():
 
 @pytest.mark.parametrize(("limit", "fits"), [(X.nbytes, True), (X.nbytes - 1, False)])
 def test_the_limit_of_memory_is_for_all_rows_together(monkeypatch, limit, fits):
-    monkeypatch.setattr(_reading, "_MOST_BYTES", limit)
+    monkeypatch.setattr(reading, "_MOST_BYTES", limit)
     assert load_into_memory(Samples(PAIRS)).in_memory == fits
 
 

@@ -5,9 +5,9 @@ from torch.nn.utils.rnn import pad_sequence
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.privacy.differential.example_level import take_examples
-from quorate.tasks.data import Data, _token_rows
-from quorate.tasks.data._token_rows import RaggedTokens, TokenRows
+from quorate.tasks.data import Data, token_rows
 from quorate.tasks.data.samples import subset
+from quorate.tasks.data.token_rows import RaggedTokens, TokenRows
 
 TEXTS = [[4, 5], [6], [7, 1, 8, 9, 0], [], [2, 3, 4]]
 
@@ -50,7 +50,7 @@ def test_no_example_of_dp_sgd_pads_another(data):
 
 
 def test_the_limit_counts_tokens_without_padding(monkeypatch):
-    monkeypatch.setattr(_token_rows, "LIMIT", 48)
+    monkeypatch.setattr(token_rows, "LIMIT", 48)
     with pytest.raises(DataError, match="5 texts of 5 tokens"):
         RaggedTokens.join(TEXTS, 1).pad()
     with pytest.raises(DataError, match="more than 48 bytes"):

@@ -9,8 +9,8 @@ import torch
 import quorate
 from quorate.core import registry
 from quorate.core.errors import RecipeError
+from quorate.tasks.columns.guard import guard_data
 from quorate.tasks.data_gate import DataGate, DataRefused, DataRules
-from quorate.tasks.data_gate.guard import guard_data
 from quorate.tasks.models.pretrained import pretrained_options
 from tests.tasks.data_gate.sites import load
 from tests.tasks.data_gate.task_files import SETTINGS, write_task_files

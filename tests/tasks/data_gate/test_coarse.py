@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from quorate.tasks._disclosure.tables.stand_ins import MISSING, RARE, StandIns
+from quorate.tasks.data_gate.stand_ins import MISSING, RARE, StandIns
 
 STAND_INS = StandIns(np.arange(300), 5, "secret")
 

@@ -9,9 +9,9 @@ import torch
 
 from quorate.core.errors import DataError, MissingFile
 from quorate.core.prng import Rand
+from quorate.tasks.columns.guard import guard_data
 from quorate.tasks.data.samples import Samples
 from quorate.tasks.data_gate import DataRefused, DataRules, get_gate, list_pretrained_models
-from quorate.tasks.data_gate.guard import guard_data
 from quorate.tasks.models.pretrained import load_tokenizer
 from tests.tasks.data_gate.sites import load_guarded, table, ward, write
 from tests.tasks.language.models import tiny

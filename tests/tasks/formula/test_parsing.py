@@ -6,9 +6,9 @@ import torch
 from scipy.interpolate import BSpline
 
 from quorate.core.errors import RecipeError
-from quorate.tasks._formula.matrix import compute_term
-from quorate.tasks._formula.parsing import parse_formula
-from quorate.tasks._formula.terms import name_term
+from quorate.tasks.formula.matrix import compute_term
+from quorate.tasks.formula.parsing import parse_formula
+from quorate.tasks.formula.terms import name_term
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import torch
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from quorate.tasks.language import _stacked_cache
+from quorate.tasks.language import stacked_cache
 from quorate.tasks.language.generation import OneMachine, Sampling, generate_tokens
 from quorate.tasks.language.pretrained import PretrainedModel
 from quorate.tasks.language.quantization import NormalFloat4
@@ -66,7 +66,7 @@ def test_stacked_attention_is_that_of_each_text_alone(window, monkeypatch):
     mask = torch.ones(16, 16, dtype=torch.bool).tril().triu(1 - (window or 16))
     expected = functional.scaled_dot_product_attention(*tensors, mask, scale=0.3, enable_gqa=True)
     emulated_gpu.install(monkeypatch)
-    monkeypatch.setattr(_stacked_cache, "_LEAST", 4)
+    monkeypatch.setattr(stacked_cache, "_LEAST", 4)
     caches = [Cache(), Cache(), Cache(), None]
     seen = [0] * 4
     # Texts join, leave, change places, continue alone, and outgrow their room; the last one has ended.

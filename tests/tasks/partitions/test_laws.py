@@ -16,7 +16,7 @@ from quorate.core.prng import Rand
 from quorate.tasks import Data
 
 (FOLDER,) = quorate.tasks.partitions.__path__
-NAMES = sorted(path.stem for path in Path(FOLDER).glob("*.py") if not path.stem.startswith("_"))
+NAMES = sorted(path.stem for path in Path(FOLDER).glob("*.py") if path.stem != "__init__")
 
 
 def partition(name):

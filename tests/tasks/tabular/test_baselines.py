@@ -8,31 +8,31 @@ from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.metrics import roc_auc_score
 
 from quorate.runs import run_folder
-from quorate.runs._result_text import describe_briefly
-from quorate.runs.diagnosis._table_baselines import _may_fit
+from quorate.runs.diagnosis.table_baselines import _may_fit
+from quorate.runs.result_text import describe_briefly
 from quorate.runs.run import simulate
-from quorate.tasks.tabular import _baselines
+from quorate.tasks.tabular import baselines
 from tests.tasks.tabular.tables import build_recipe, draw_patients, draw_trips, load
 
 FEDERATED = {"program": {"name": "federated", "rounds": 1}}
 
 
 def test_the_linear_baseline_is_a_line_in_the_original_numbers(tmp_path, monkeypatch):
-    monkeypatch.setattr(_baselines, "_MOST_TREES", 19)
+    monkeypatch.setattr(baselines, "_MOST_TREES", 19)
     task = load(tmp_path, draw_trips(), target="fare", predictors=["miles"])
     train, test = task.records.train, task.records.test
     expected = LinearRegression().fit(train.values, task.train.y).score(test.values, task.test.y)
-    found = _baselines.score_baselines(task, torch.Generator())
+    found = baselines.score_baselines(task, torch.Generator())
     assert found["linear"] == pytest.approx(expected, abs=0.002)
     assert "trees" not in found
 
 
 @pytest.mark.integration
 def test_several_classes_share_the_trees_and_get_a_mean_auc(tmp_path, monkeypatch):
-    monkeypatch.setattr(_baselines, "_MOST_TREES", 60)
+    monkeypatch.setattr(baselines, "_MOST_TREES", 60)
     task = load(tmp_path, draw_patients(), target="ward", model="linear")
     predicted = LogisticRegression().fit(task.train.x.numpy(), task.train.y).predict_proba(task.test.x.numpy())
-    found = _baselines.score_baselines(task, torch.Generator())
+    found = baselines.score_baselines(task, torch.Generator())
     assert found["linear"] == pytest.approx(roc_auc_score(task.test.y, predicted, multi_class="ovr"))
     assert found["rounds"] == 20
     assert "trees" in found

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from quorate.tasks.columns import MISSING, ByName, Cells, Table
 from quorate.tasks.columns.kinds import parse_columns
-from quorate.tasks.columns.settings import ColumnSettings
 from quorate.tasks.columns.tables import SITE, keys_as_numbers
+from quorate.tasks.data_gate.column_settings import ColumnSettings
 from quorate.tasks.vertical.binned import BinnedColumns
 from quorate.tasks.vertical.encoding import fit_encoding
 

@@ -3,7 +3,7 @@ import torch
 
 from quorate.tasks.text import Words
 from quorate.training.gradient import Objective
-from quorate.training.metrics._by_length import group_by_length
+from quorate.training.metrics.by_length import group_by_length
 from quorate.training.metrics.evaluation import compute_output
 
 

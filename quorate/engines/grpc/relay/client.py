@@ -13,11 +13,10 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
+from quorate.core.release_rules import ReleaseRules
 from quorate.core.settings import FederationSettings
-from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import (
     ClientRejected,
     OtherRules,
@@ -38,6 +37,7 @@ from quorate.engines.grpc.protocol import (
     format_rules,
     make_hello,
 )
+from quorate.engines.grpc.reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.relay.encryption import KeyAgreement
 from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.grpc.relay.node import in_thread

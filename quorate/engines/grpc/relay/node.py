@@ -13,11 +13,11 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from quorate.core._shared_state import FingerprintFile
-from quorate.core._thread_count import initialize_thread_count
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import members, tag_offset
 from quorate.core.node import Node
+from quorate.core.shared_state import FingerprintFile
+from quorate.core.thread_count import initialize_thread_count
 from quorate.core.trees import Tree, map_tree
 from quorate.engines import Recorder, make_stop_error
 from quorate.engines.grpc.relay.communication import RelayCommunication, RelayGroupNode

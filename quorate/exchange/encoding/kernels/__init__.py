@@ -47,7 +47,7 @@ class _FusedChanges(Protocol):
 
     Args of both:
         x, base: A worker's parameters and the average (n,), float32, contiguous.
-        table: Where the buckets and their messages are; `_changes.py` describes it.
+        table: Where the buckets and their messages are; `changes.py` describes it.
         longest: The entries of the longest bucket.
     """
 

@@ -13,7 +13,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import load_tile, on
+from quorate.exchange.encoding.kernels.tiles import load_tile, on
 
 _TILE = 2048
 _ROOM = 32  # 16 times the expected number in a tile if one in 1,000 entries is chosen

@@ -11,7 +11,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import launch_shape, load_masked, on
+from quorate.exchange.encoding.kernels.tiles import launch_shape, load_masked, on
 
 
 def largest_of_blocks(x: Tensor, block: int) -> Tensor:

@@ -10,7 +10,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import EXACT, ROUNDING, launch_shape, load_masked, on, store_masked
+from quorate.exchange.encoding.kernels.tiles import EXACT, ROUNDING, launch_shape, load_masked, on, store_masked
 
 MOST = 127
 _NUMBERS = torch.finfo(torch.float32)

@@ -10,7 +10,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import TILE, load_tile, on
+from quorate.exchange.encoding.kernels.tiles import TILE, load_tile, on
 
 _PROGRAMS = 1024  # about 8 for each multiprocessor of a large GPU; each has a sum per lane, so that a sum has few terms
 

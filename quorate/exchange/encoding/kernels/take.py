@@ -6,7 +6,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import on
+from quorate.exchange.encoding.kernels.tiles import on
 
 _TILE = 512
 

@@ -13,10 +13,10 @@ from quorate.runs.federation.checks.expected_privacy import expected_epsilon as 
 from quorate.runs.federation.checks.noise_in_model import effects_of_noise
 from quorate.runs.federation.checks.privacy_scope import collect_privacy_warnings, describe_scope
 from quorate.runs.federation.encryption_library import describe_fallback
-from quorate.runs.recipe._labels import READERS
+from quorate.runs.recipe.labels import READERS
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
-from quorate.training._secret_randomness import REPEATABLE
+from quorate.training.secret_randomness import REPEATABLE
 from quorate.training.training import Training
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from quorate.core._shared_state import FingerprintFile
 from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.log import Problem
+from quorate.core.shared_state import FingerprintFile
 from quorate.engines.grpc.relay.client import Participation, RelayClient
 from quorate.engines.grpc.relay.node import RelayNode
 from quorate.engines.grpc.relay.protocol import _RECOVERS, Finished
@@ -23,10 +23,7 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import last_run_hint
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
-from quorate.runs._model.signature_file import save_signature
-from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import require_mps_support
-from quorate.runs.federation._run_rules import follow_run_rules
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     _identify_untrained_weights,
@@ -42,7 +39,10 @@ from quorate.runs.federation.home import private_home
 from quorate.runs.federation.operators import ENGINE
 from quorate.runs.federation.relayed.rank_recorders import ClientRecorder
 from quorate.runs.federation.relayed.ranks import assign_ranks, select_client_shard, training_of_rank
+from quorate.runs.federation.run_rules import follow_run_rules
+from quorate.runs.model.signature_file import save_signature
 from quorate.runs.open_run import build_program
+from quorate.runs.preparation import RemoteClient, prepare_party
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.resuming.lost_checkpoints import _can_replace_ranks
 from quorate.tasks import Task

@@ -13,9 +13,9 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
-from quorate.core._shared_state import FingerprintFile
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import quote_path
+from quorate.core.shared_state import FingerprintFile
 from quorate.engines.grpc.control_plane import ControlHandlers
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.relay.node import RelayNode
@@ -27,7 +27,6 @@ from quorate.engines.trace import Trace
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
-from quorate.runs._preparation import RemoteServer, prepare_party
 from quorate.runs.federation.agreement import (
     _expect_untrained_weights,
     base_model_fingerprints,
@@ -43,7 +42,8 @@ from quorate.runs.federation.relayed.rank_recorders import NoRecorder, ServerRec
 from quorate.runs.federation.relayed.ranks import assign_ranks, require_registered, training_of_rank
 from quorate.runs.federation.server import metrics_for_clients, require_same_recipe
 from quorate.runs.open_run import OpenRun, build_program
-from quorate.runs.recipe._evaluation_interval import settle_evaluation_interval
+from quorate.runs.preparation import RemoteServer, prepare_party
+from quorate.runs.recipe.evaluation_interval import settle_evaluation_interval
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 from quorate.training.prepared import PreparedTask

@@ -23,7 +23,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.cost_model import message_cost
 from quorate.exchange.exchange import Exchange
 from quorate.programs.cuts import Machine, Pipeline
-from quorate.programs.schedules._memory import peak_activations
+from quorate.programs.schedules.common.memory import peak_activations
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.optimizer import Optimizer
 

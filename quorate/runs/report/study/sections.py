@@ -11,7 +11,7 @@ from pydantic import ValidationError
 from quorate.core.errors import DataError
 from quorate.runs.report.markup import NOTEBOOK, macros, render
 from quorate.runs.report.run_record import RunRecord
-from quorate.runs.report.study import _details, coefficients, cohort, curves, summary, validation
+from quorate.runs.report.study import coefficients, cohort, curves, details, summary, validation
 from quorate.runs.report.study.measures import MOST_SITES, sort_validations
 from quorate.runs.report.table import Cell
 from quorate.statistics.results import FILE, Regression, Study, read_study
@@ -55,8 +55,8 @@ def render_sections(record: RunRecord) -> StudySections | None:
         "warnings": summary.list_warnings(study, record.facts.get("data_warnings")),
         "findings": summary.list_findings(study),
         "notes": [summary.as_sentence(each) for each in study.notes],
-        "selection": _details.build_selection(study),
-        "details": _details.build_sections(study),
+        "selection": details.build_selection(study),
+        "details": details.build_sections(study),
         "survival": curves.draw_survival(study),
         "survival_tables": curves.build_survival_tables(study),
         "survival_notes": curves.list_survival_notes(study),

@@ -16,7 +16,8 @@ from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
 from triton.runtime.jit import JITFunction
 
-from quorate.exchange.encoding.kernels import _changes, _packed, above, blocks, int8, signs, sums, take
+from quorate.exchange.encoding.kernels import above, blocks, int8, packed, signs, sums, take
+from quorate.exchange.encoding.kernels import changes as changes_module
 
 TYPES = {
     torch.float32: "*fp32",
@@ -77,7 +78,7 @@ def main() -> None:
     for block in (8, 4096):
         bits = 2 if block > 8 else 4
         quantizers = [(int8, 1, D), (signs, 1, D // 8 + 1), (signs, 2, D // 8 + 1)]
-        quantizers.append((_packed.Packed(bits, 0.5), 1, D * bits // 8 + 1))
+        quantizers.append((packed.Packed(bits, 0.5), 1, D * bits // 8 + 1))
         for module, width, codes in quantizers:
             head, numbers = torch.zeros(codes, dtype=torch.uint8), torch.zeros(D // block + 1, width)
             for flag in (False, True):
@@ -85,7 +86,11 @@ def main() -> None:
                 module.decode(x, head, numbers, block, 0.5 if flag else None)
     messages = torch.zeros(3, D - 1, dtype=torch.uint8)
     table = torch.zeros(2, 4, dtype=torch.int64)
-    for changes in (_changes.Changes(2, 256, 0.5), _changes.Changes(3, 384), _changes.Changes(8, 1024)):
+    for changes in (
+        changes_module.Changes(2, 256, 0.5),
+        changes_module.Changes(3, 384),
+        changes_module.Changes(8, 1024),
+    ):
         changes.encode(x, x, messages[0], table, D)
         changes.merge(x, x, messages, torch.ones(3), 1, table, D)
 

@@ -16,8 +16,8 @@ from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.sparse_sign import SparseSign
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.change_buckets import make_bucket
-from quorate.programs._local_steps.fused_buckets import FusedBuckets
+from quorate.programs.local_steps.change_buckets import make_bucket
+from quorate.programs.local_steps.fused_buckets import FusedBuckets
 from tests.exchange.codecs.laws import at
 from tests.exchange.encoding.kernels.devices import DEVICE, drawn, frame_of
 

@@ -13,13 +13,13 @@ pytest.importorskip("triton", reason="kernels need triton: pip install -e '.[tri
 
 KERNELS = {
     *(f"above.{name}" for name in ("_find", "_fetch", "_reread")),
-    *(f"{name}.{each}" for name in ("int8", "_packed", "signs") for each in ("_encode", "_decode")),
-    *(f"_changes.{name}" for name in ("_encode_uniform", "_encode_signs", "_merge")),
+    *(f"{name}.{each}" for name in ("int8", "packed", "signs") for each in ("_encode", "_decode")),
+    *(f"changes.{name}" for name in ("_encode_uniform", "_encode_signs", "_merge")),
     "blocks._largest",
     "sums._reduce",
     "take._take",
 }
-SCATTERED = {"above._fetch", "take._take", *(each for each in KERNELS if each.startswith("_changes"))}
+SCATTERED = {"above._fetch", "take._take", *(each for each in KERNELS if each.startswith("changes"))}
 """Those that read single entries; a bucket of a change may begin at any one."""
 
 
@@ -51,6 +51,6 @@ def test_passes_over_updates_move_16_bytes_at_a_time_whatever_their_length(launc
 
 @pytest.mark.integration
 def test_quantisers_round_products_before_they_add_them(launches):
-    exact = [each for each in launches if each["kernel"].startswith(("int8", "_packed", "signs"))]
+    exact = [each for each in launches if each["kernel"].startswith(("int8", "packed", "signs"))]
     assert exact
     assert not any(each["fusion_allowed"] or each["fused"] for each in exact)

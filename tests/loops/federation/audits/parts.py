@@ -9,9 +9,9 @@ from torch import nn
 
 import quorate
 from quorate.core.keys import Signer, Unsealer
-from quorate.loops._federation.audits.periods import Trainee
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops.federation.audits.periods import Trainee
+from quorate.loops.federation.member.model_parts import ModelParts
+from quorate.loops.federation.setup import Settings
 from quorate.proofs import Loop
 
 KEY = Unsealer(bytes(range(32)))

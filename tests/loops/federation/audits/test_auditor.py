@@ -11,17 +11,17 @@ from safetensors.torch import save
 from quorate.core.errors import DataError, QuorateError, RecipeError
 from quorate.core.keys import Signer, seal
 from quorate.core.log import Problem
-from quorate.loops._federation.audits.auditor import Auditor
-from quorate.loops._federation.audits.periods import LABEL, Claim, commit, describe_case
-from quorate.loops._federation.masks.holder import Holder, add_masks
-from quorate.loops._federation.masks.unmasking import Committee
-from quorate.loops._federation.masks.words import (
+from quorate.loops.federation.audits.auditor import Auditor
+from quorate.loops.federation.audits.periods import LABEL, Claim, commit, describe_case
+from quorate.loops.federation.masks.holder import Holder, add_masks
+from quorate.loops.federation.masks.unmasking import Committee
+from quorate.loops.federation.masks.words import (
     encode_numbers,
 )
-from quorate.loops._federation.questions import write_bytes
-from quorate.privacy.secure_aggregation._openings import open_masks
+from quorate.loops.federation.questions import write_bytes
+from quorate.privacy.secure_aggregation.common.openings import open_masks
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
-from quorate.programs._rounds.messages import (
+from quorate.programs.rounds.messages import (
     Arrival,
     Farewell,
     InvalidMessage,

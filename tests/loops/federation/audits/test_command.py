@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from quorate.core.errors import QuorateError
-from quorate.loops._federation.audits import command
+from quorate.loops.federation.audits import command
 from quorate.runs.federation.auditor import AuditedClient
 from tests.loops.federation.audits.parts import KEY, SIGNER, make_loop
 

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.loops._federation.audits import draws
-from quorate.loops._federation.audits.periods import Claim
-from quorate.loops._federation.questions import read_bytes, write_bytes
-from quorate.programs._rounds.messages import (
+from quorate.loops.federation.audits import draws
+from quorate.loops.federation.audits.periods import Claim
+from quorate.loops.federation.questions import read_bytes, write_bytes
+from quorate.programs.rounds.messages import (
     InvalidMessage,
     Pace,
 )
-from quorate.programs._rounds.record import Record
-from quorate.programs._rounds.rule import Contribution, Round
+from quorate.programs.rounds.record import Record
+from quorate.programs.rounds.rule import Contribution, Round
 from quorate.proofs.state import digest_of_state
 from tests.loops.federation.audits.parts import SETTINGS
 from tests.loops.federation.masks.parts import (

@@ -8,10 +8,10 @@ import torch
 from safetensors.torch import load
 
 from quorate.core.errors import QuorateError, RunError
-from quorate.loops._federation.audits.packer import AuditedPacker
-from quorate.loops._federation.audits.periods import LABEL, Claim, commit, describe_case
-from quorate.loops._federation.questions import read_bytes, write_bytes
-from quorate.programs._rounds.packer import Packer
+from quorate.loops.federation.audits.packer import AuditedPacker
+from quorate.loops.federation.audits.periods import LABEL, Claim, commit, describe_case
+from quorate.loops.federation.questions import read_bytes, write_bytes
+from quorate.programs.rounds.packer import Packer
 from quorate.proofs.state import digest_of_state
 from tests.loops.federation.audits.parts import KEY, SETTINGS, SIGNER, make_loop, make_trainee, to_lists
 from tests.loops.federation.masks.parts import (

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from quorate.core.errors import DataError, QuorateError
-from quorate.loops._federation.audits.periods import Claim, commit, describe_case
-from quorate.loops._federation.questions import write_bytes
-from quorate.programs._rounds.messages import (
+from quorate.loops.federation.audits.periods import Claim, commit, describe_case
+from quorate.loops.federation.questions import write_bytes
+from quorate.programs.rounds.messages import (
     InvalidMessage,
     Report,
 )

@@ -9,15 +9,15 @@ import torch
 
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.exchange import Exchange
-from quorate.loops._federation.masks.holder import SENDER
-from quorate.loops._federation.masks.unmasking import Opened, Unmasking
-from quorate.loops._federation.masks.words import Terms
-from quorate.loops._federation.questions import write_bytes
-from quorate.loops._federation.setup import Settings, Setup
-from quorate.programs._local_steps.change_buckets import make_bucket
-from quorate.programs._local_steps.fragments import Fragment
-from quorate.programs._rounds.coding import Change
-from quorate.programs._rounds.messages import Update
+from quorate.loops.federation.masks.holder import SENDER
+from quorate.loops.federation.masks.unmasking import Opened, Unmasking
+from quorate.loops.federation.masks.words import Terms
+from quorate.loops.federation.questions import write_bytes
+from quorate.loops.federation.setup import Settings, Setup
+from quorate.programs.local_steps.change_buckets import make_bucket
+from quorate.programs.local_steps.fragments import Fragment
+from quorate.programs.rounds.coding import Change
+from quorate.programs.rounds.messages import Update
 
 CONTEXT = StepContext(0, 1, 2, Rand(0))
 

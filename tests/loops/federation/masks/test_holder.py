@@ -8,11 +8,11 @@ import torch
 
 from quorate.core.keys import Signer
 from quorate.core.messages import Ragged
-from quorate.loops._federation.masks.holder import CLIENTS, Holder, add_masks, describe_layout
-from quorate.loops._federation.masks.unmasking import Committee, find_key_problem
-from quorate.loops._federation.questions import write_bytes
+from quorate.loops.federation.masks.holder import CLIENTS, Holder, add_masks, describe_layout
+from quorate.loops.federation.masks.unmasking import Committee, find_key_problem
+from quorate.loops.federation.questions import write_bytes
 from quorate.privacy.secure_aggregation import Refused
-from quorate.programs._rounds.messages import (
+from quorate.programs.rounds.messages import (
     Hello,
 )
 
@@ -89,7 +89,7 @@ def test_an_upload_of_a_worker_with_other_members_is_invalid():
 
 
 def test_a_forgotten_upload_stays_refused_after_an_older_one_is_forgotten(monkeypatch):
-    monkeypatch.setattr("quorate.loops._federation.masks.holder._REMEMBERED", 3)
+    monkeypatch.setattr("quorate.loops.federation.masks.holder._REMEMBERED", 3)
     workers = Workers()
     first, second, third = (workers.upload() for _ in range(3))
     workers.ask(second)

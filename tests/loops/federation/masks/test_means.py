@@ -3,11 +3,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.loops._federation.masks.means import Means
-from quorate.loops._federation.masks.words import (
+from quorate.loops.federation.masks.means import Means
+from quorate.loops.federation.masks.words import (
     encode_numbers,
 )
-from quorate.programs._rounds.messages import (
+from quorate.programs.rounds.messages import (
     MOST_VALUES,
     InvalidMessage,
 )

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.loops._federation.masks.own_skew import OwnSkew
+from quorate.loops.federation.masks.own_skew import OwnSkew
 from tests.loops.federation.masks.parts import (
     encode,
     make_fragment,

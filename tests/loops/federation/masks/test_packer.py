@@ -5,20 +5,20 @@ import torch
 
 from quorate.core.errors import Diverged, QuorateError, RunError
 from quorate.core.keys import Signer
-from quorate.loops._federation.masks.holder import Holder
-from quorate.loops._federation.masks.packer import MaskingPacker, find_weight
-from quorate.loops._federation.masks.words import (
+from quorate.loops.federation.masks.holder import Holder
+from quorate.loops.federation.masks.packer import MaskingPacker, find_weight
+from quorate.loops.federation.masks.words import (
     decode_numbers,
 )
-from quorate.programs._local_steps.fragments import Fragment
-from quorate.programs._rounds.messages import (
+from quorate.programs.local_steps.fragments import Fragment
+from quorate.programs.rounds.messages import (
     Pace,
     Report,
     Schedule,
     State,
 )
-from quorate.programs._rounds.packer import Packer
-from quorate.programs._scaling.lateness import find_trust
+from quorate.programs.rounds.packer import Packer
+from quorate.programs.scaling.lateness import find_trust
 from tests.loops.federation.masks.parts import (
     encode,
     make_fragment,
@@ -33,9 +33,7 @@ PACE = Pace(period=4, fragments=2)
 @pytest.fixture(autouse=True)
 def readable_words(monkeypatch):
     """Words stay unmasked, and their subject takes the place of the envelope."""
-    monkeypatch.setattr(
-        "quorate.loops._federation.masks.packer.add_masks", lambda words, subject, *_: (*words, subject)
-    )
+    monkeypatch.setattr("quorate.loops.federation.masks.packer.add_masks", lambda words, subject, *_: (*words, subject))
     monkeypatch.setattr(Packer, "make_replica", lambda *_: None)
 
 

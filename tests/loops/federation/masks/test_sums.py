@@ -5,17 +5,17 @@ from functools import cache
 import pytest
 import torch
 
-from quorate.loops._federation.masks.sums import Sums
-from quorate.loops._federation.masks.words import (
+from quorate.loops.federation.masks.sums import Sums
+from quorate.loops.federation.masks.words import (
     Terms,
     encode_numbers,
 )
-from quorate.programs._rounds.coding import Coding
-from quorate.programs._rounds.messages import (
+from quorate.programs.rounds.coding import Coding
+from quorate.programs.rounds.messages import (
     InvalidMessage,
     Pace,
 )
-from quorate.programs._rounds.rule import Round
+from quorate.programs.rounds.rule import Round
 from tests.loops.federation.masks.parts import (
     Notes,
     PlainUnmasking,

@@ -4,10 +4,10 @@ import pytest
 import torch
 
 from quorate.core.keys import Signer
-from quorate.loops._federation.masks.holder import Holder, add_masks
-from quorate.loops._federation.masks.unmasking import Unmasking, find_key_problem
+from quorate.loops.federation.masks.holder import Holder, add_masks
+from quorate.loops.federation.masks.unmasking import Unmasking, find_key_problem
 from quorate.privacy.secure_aggregation import Refused
-from quorate.programs._rounds.messages import (
+from quorate.programs.rounds.messages import (
     Hello,
 )
 from tests.loops.federation.masks.parts import (
@@ -116,7 +116,7 @@ def test_the_holder_that_has_failed_most_often_is_spared():
 
 
 def test_after_a_refusal_uploads_are_checked_first_for_a_while(monkeypatch):
-    monkeypatch.setattr("quorate.loops._federation.masks.unmasking._CAREFUL_SUMS", 2)
+    monkeypatch.setattr("quorate.loops.federation.masks.unmasking._CAREFUL_SUMS", 2)
     workers = Workers()
     assert isinstance(workers.add_up(invalid={2}), str)
     assert "`w1` refuses a sum" in workers.notes.lines[0]

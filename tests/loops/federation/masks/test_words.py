@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from quorate.core.errors import Diverged
-from quorate.loops._federation.masks.holder import describe_layout
-from quorate.loops._federation.masks.words import (
+from quorate.loops.federation.masks.holder import describe_layout
+from quorate.loops.federation.masks.words import (
     Terms,
     apply_terms,
     count_blocks,
@@ -17,7 +17,7 @@ from quorate.loops._federation.masks.words import (
     find_share,
     join_words,
 )
-from quorate.programs._rounds.messages import (
+from quorate.programs.rounds.messages import (
     InvalidMessage,
 )
 from tests.loops.federation.masks.parts import (

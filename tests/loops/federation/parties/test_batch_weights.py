@@ -13,10 +13,10 @@ from torch.nn import functional
 
 import quorate
 from quorate.core.errors import QuorateWarning
-from quorate.loops._federation.parties import terms
-from quorate.loops._federation.parties.adder import Adder
-from quorate.loops._step import batch_weights
-from quorate.programs._rounds.messages import Term
+from quorate.loops.federation.parties import terms
+from quorate.loops.federation.parties.adder import Adder
+from quorate.loops.step import batch_weights
+from quorate.programs.rounds.messages import Term
 from tests.loops.parties import joined
 from tests.loops.parties.joined import CASES, EXACT, Case, measure_error, train_joined, train_party
 

@@ -18,7 +18,7 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import RunError
-from quorate.programs._rounds.messages import PARAMETERS, Term
+from quorate.programs.rounds.messages import PARAMETERS, Term
 from tests.loops.federation.histories import ALL_CASES, PROGRAMS
 from tests.loops.federation.parties.scripts import INPUTS, make_rows
 from tests.loops.federation.parties.validations import CuriousServer, FolderWorld, Validating

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 import quorate
-from quorate.programs._rounds.messages import Term, Total
+from quorate.programs.rounds.messages import Term, Total
 
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 ENTRIES, SECONDS, RATE = 40_000, 0.1, 200_000  # a budget of 4 bits

@@ -13,8 +13,8 @@ import torch
 from safetensors.torch import load_file
 
 import quorate
-from quorate.loops._parties import tallies
-from quorate.programs._rounds.messages import Total
+from quorate.loops.parties import tallies
+from quorate.programs.rounds.messages import Total
 from tests.loops.federation.parties.pooled_runs import MASKS, read_warnings, start
 from tests.loops.federation.parties.validations import HELD_OUT, CuriousServer, FolderWorld, Validating
 

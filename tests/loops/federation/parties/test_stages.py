@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import quorate
-from quorate.loops._federation.parties.terms import NUMBERS
-from quorate.programs._rounds.messages import Total
+from quorate.loops.federation.parties.terms import NUMBERS
+from quorate.programs.rounds.messages import Total
 from tests.loops.federation.parties.pooled_runs import MASKS, read_warnings, start
 from tests.loops.federation.parties.validations import FolderWorld
 from tests.loops.parties.predictions import draw_rows, pool_rows, require_pooled_result

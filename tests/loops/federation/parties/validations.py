@@ -15,11 +15,11 @@ import pytest
 import torch
 
 import quorate
-from quorate.loops._federation.masks.unmasking import Opened, Unmasking
-from quorate.loops._federation.masks.words import decode_numbers
-from quorate.loops._federation.parties.adder import Adder
-from quorate.loops._federation.server.validations import Validations
-from quorate.programs._rounds.messages import Term
+from quorate.loops.federation.masks.unmasking import Opened, Unmasking
+from quorate.loops.federation.masks.words import decode_numbers
+from quorate.loops.federation.parties.adder import Adder
+from quorate.loops.federation.server.validations import Validations
+from quorate.programs.rounds.messages import Term
 from tests.loops.federation.parties.scripts import make_rows
 from tests.loops.federation.virtual import World
 

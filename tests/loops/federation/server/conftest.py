@@ -5,8 +5,8 @@ import inspect
 import pytest
 
 from quorate.engines.grpc import sessions
-from quorate.loops._federation import session, wire
-from quorate.loops._federation.server import connections, enrolment, progress, recorded, rounds, storage
+from quorate.loops.federation import session, wire
+from quorate.loops.federation.server import connections, enrolment, progress, recorded, rounds, storage
 from tests.loops.federation.server.stand_ins import Clock
 
 

@@ -10,14 +10,14 @@ import grpc
 import torch
 
 from quorate.engines.grpc import protocol
-from quorate.loops._federation import wire
-from quorate.loops._federation.greeting import make_greeting
-from quorate.loops._federation.server.storage import Saved
-from quorate.loops._federation.setup import Settings, Setup
+from quorate.loops.federation import wire
+from quorate.loops.federation.greeting import make_greeting
+from quorate.loops.federation.server.storage import Saved
+from quorate.loops.federation.setup import Settings, Setup
 from quorate.network.frames import frame, unframe
 from quorate.network.identity.credentials import AccessDenied
-from quorate.programs._rounds.messages import Hello, Pace, Packet, Schedule
-from quorate.programs._rounds.record import Record
+from quorate.programs.rounds.messages import Hello, Pace, Packet, Schedule
+from quorate.programs.rounds.record import Record
 
 AUDITOR = {"name": "carl", "key": "ab" * 32}
 AUDITED = {"audits": 0.25, "auditor": AUDITOR, "overlap": 0}

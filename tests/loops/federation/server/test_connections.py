@@ -9,13 +9,13 @@ import torch
 
 from quorate.core.version import VERSION
 from quorate.engines.grpc import protocol
-from quorate.loops._federation import wire
-from quorate.loops._federation.server import connections, enrolment
-from quorate.loops._federation.server.run_identity import RunIdentity
+from quorate.loops.federation import wire
+from quorate.loops.federation.server import connections, enrolment
+from quorate.loops.federation.server.run_identity import RunIdentity
 from quorate.network.frames import frame
-from quorate.network.identity._shared_secrets import Enrolled
-from quorate.programs._rounds.messages import Call, Hello, Packet, Upload
-from quorate.training._architecture.description import describe_architecture
+from quorate.network.identity.shared_secrets import Enrolled
+from quorate.programs.rounds.messages import Call, Hello, Packet, Upload
+from quorate.training.architecture.description import describe_architecture
 from tests.loops.federation.server.stand_ins import (
     AUDITED,
     AUDITOR,

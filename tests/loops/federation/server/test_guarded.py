@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.loops._federation.audits.periods import CLAIM, END
-from quorate.loops._federation.parties.server import make_server
-from quorate.loops._federation.server import guarded
-from quorate.programs._rounds.coding import as_messages
-from quorate.programs._rounds.messages import Arrival, Farewell, Hello, Pace, Packet, Question, Reply, Update, Upload
-from quorate.programs._rounds.rule import Contribution
+from quorate.loops.federation.audits.periods import CLAIM, END
+from quorate.loops.federation.server import guarded
+from quorate.loops.federation.server.parties import make_server
+from quorate.programs.rounds.coding import as_messages
+from quorate.programs.rounds.messages import Arrival, Farewell, Hello, Pace, Packet, Question, Reply, Update, Upload
+from quorate.programs.rounds.rule import Contribution
 from tests.loops.federation.server.stand_ins import AUDITED, AUDITOR, MASKED, change, make_model, make_saved, make_setup
 
 OF_AUDITOR = Hello(process=1, auditor=AUDITOR["key"])

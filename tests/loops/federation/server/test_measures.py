@@ -2,8 +2,8 @@ from __future__ import annotations
 
 from math import inf, nan
 
-from quorate.loops._federation.server.measures import Measures, split_line
-from quorate.programs._rounds.messages import MOST_VALUES, Report
+from quorate.loops.federation.server.measures import Measures, split_line
+from quorate.programs.rounds.messages import MOST_VALUES, Report
 
 
 def report(measures, worker="anna", at=8, steps=0, seconds=0, waited=0, **values):

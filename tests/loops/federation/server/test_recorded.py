@@ -5,11 +5,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from quorate.core.jsonl import read_lines
-from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import ClientStatus, Status
-from quorate.loops._federation.server import recorded
-from quorate.loops._federation.server.server import _create_folder
-from quorate.programs._rounds.messages import Pace
+from quorate.engines.grpc.training_status import TrainingStatus
+from quorate.loops.federation.server import recorded
+from quorate.loops.federation.server.server import _create_folder
+from quorate.programs.rounds.messages import Pace
 from quorate.runs import run_folder
 from tests.loops.federation.server.stand_ins import make_saved, make_setup
 

@@ -11,13 +11,13 @@ import torch
 
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.loops._federation import wire
-from quorate.loops._federation.server.rounds import Rounds
-from quorate.loops._federation.server.server import _create_folder
-from quorate.loops._federation.server.storage import STORE, commit, load_run
-from quorate.programs._rounds.coding import as_messages
-from quorate.programs._rounds.messages import Farewell, Hello, Report, Update, Upload
-from quorate.programs._rounds.record import Summary
+from quorate.loops.federation import wire
+from quorate.loops.federation.server.rounds import Rounds
+from quorate.loops.federation.server.server import _create_folder
+from quorate.loops.federation.server.storage import STORE, commit, load_run
+from quorate.programs.rounds.coding import as_messages
+from quorate.programs.rounds.messages import Farewell, Hello, Report, Update, Upload
+from quorate.programs.rounds.record import Summary
 from tests.loops.federation.server.stand_ins import (
     AUDITED,
     AUDITOR,

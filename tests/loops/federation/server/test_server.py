@@ -11,14 +11,14 @@ import typer
 
 from quorate.cli import federation
 from quorate.core.errors import Stopped
-from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import ClientStatus, Status
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.loops._federation import wire
-from quorate.loops._federation.server import server
-from quorate.loops._federation.server.run_identity import RunIdentity
-from quorate.loops._federation.server.storage import STORE, commit
-from quorate.programs._rounds.messages import Pace
+from quorate.engines.grpc.training_status import TrainingStatus
+from quorate.loops.federation import wire
+from quorate.loops.federation.server import server
+from quorate.loops.federation.server.run_identity import RunIdentity
+from quorate.loops.federation.server.storage import STORE, commit
+from quorate.programs.rounds.messages import Pace
 from quorate.runs import run_folder
 from tests.loops.federation.server.stand_ins import Identity, connect, make_saved, settle
 

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from quorate.loops._federation.server.speedometer import Speedometer
+from quorate.loops.federation.server.speedometer import Speedometer
 
 
 def make_meter(first, rounds):

@@ -6,12 +6,12 @@ import pytest
 
 from quorate.core.errors import RecipeError, RunError
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.loops._federation.server.earlier_models import EarlierModels
-from quorate.loops._federation.server.recorded import read_recorded
-from quorate.loops._federation.server.server import _create_folder
-from quorate.loops._federation.server.steering import change_length, export_model, rewind
-from quorate.loops._federation.server.storage import STORE, commit, load_run, read_run
-from quorate.loops._federation.server.validations import BEST, open_validated_models
+from quorate.loops.federation.server.earlier_models import EarlierModels
+from quorate.loops.federation.server.recorded import read_recorded
+from quorate.loops.federation.server.server import _create_folder
+from quorate.loops.federation.server.steering import change_length, export_model, rewind
+from quorate.loops.federation.server.storage import STORE, commit, load_run, read_run
+from quorate.loops.federation.server.validations import BEST, open_validated_models
 from tests.loops.federation.server.stand_ins import change, make_saved, make_setup
 
 

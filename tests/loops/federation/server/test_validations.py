@@ -5,11 +5,11 @@ import json
 import torch
 from safetensors.torch import load_file
 
-from quorate.loops._federation.parties.pooling import Validation
-from quorate.loops._federation.server.validations import Validations, open_validated_models
-from quorate.loops._federation.setup import Settings, Setup
-from quorate.programs._rounds.messages import Mean, Pace
-from quorate.programs._rounds.record import Record
+from quorate.loops.federation.parties.pooling import Validation
+from quorate.loops.federation.server.validations import Validations, open_validated_models
+from quorate.loops.federation.setup import Settings, Setup
+from quorate.programs.rounds.messages import Mean, Pace
+from quorate.programs.rounds.record import Record
 
 SETUP = Setup(settings=Settings(), dtype="float32", parameters=(("w", (2,)),), statistics=(), buffer_bytes=0, frozen=0)
 

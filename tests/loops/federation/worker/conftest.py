@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.loops._log import RECEIVERS
-from quorate.loops._source import search
-from quorate.loops.script import _watched
-from quorate.training._optimizer_trial import Behaviour
+from quorate.loops.log import RECEIVERS
+from quorate.loops.source import search
+from quorate.loops.step import watched
+from quorate.training.optimizer_trial import Behaviour
 from tests.loops.federation.worker.stand_ins import Process
 
 
@@ -26,7 +26,7 @@ def make_process(monkeypatch, heap):
         processes.append(Process(monkeypatch, **welcome))
         return processes[-1]
 
-    monkeypatch.setattr(_watched, "try_optimizer", lambda _: Behaviour())  # the trial would take most of the time
+    monkeypatch.setattr(watched, "try_optimizer", lambda _: Behaviour())  # the trial would take most of the time
     receivers = RECEIVERS.copy()
     RECEIVERS.clear()
     yield make

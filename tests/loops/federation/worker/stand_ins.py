@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import torch
 from torch import nn
 
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker import connection, draws, transport
-from quorate.loops._federation.worker.invitation import Invitation
-from quorate.loops._federation.worker.loop import FederatedLoop
-from quorate.loops._node.team import Team
-from quorate.loops.script._script_objects import ScriptObjects
-from quorate.programs._rounds.messages import PARAMETERS, Pace, Welcome
+from quorate.loops.federation.member.invitation import Invitation
+from quorate.loops.federation.setup import Settings
+from quorate.loops.federation.worker import connection, draws, transport
+from quorate.loops.federation.worker.loop import FederatedLoop
+from quorate.loops.node.team import Team
+from quorate.loops.script.script_objects import ScriptObjects
+from quorate.programs.rounds.messages import PARAMETERS, Pace, Welcome
 
 PACE = Pace(period=3, fragments=2, adaptive_rate=True)
 

@@ -3,9 +3,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.loops._federation.worker.clock_schedule import ClockSchedule
-from quorate.loops.script._clock import Clock
-from quorate.programs._rounds.messages import Schedule
+from quorate.loops.federation.worker.clock_schedule import ClockSchedule
+from quorate.loops.script.clock import Clock
+from quorate.programs.rounds.messages import Schedule
 from tests.loops.federation.worker.stand_ins import make_state
 
 OWN, OTHER = 2, 3

@@ -7,7 +7,7 @@ import zlib
 
 import pytest
 
-from quorate.loops._federation.worker.shards.crc import join_crcs
+from quorate.loops.federation.member.shards.crc import join_crcs
 
 
 @pytest.mark.parametrize("length", [0, 1, 3, 4, 5, 1000, 123_457])

@@ -10,10 +10,10 @@ from safetensors.torch import load_file
 
 from quorate.core.errors import RunError
 from quorate.engines.processes.coroutines import drive
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker import departure
-from quorate.loops._federation.worker.preemption import Preempted
-from quorate.programs._rounds.messages import Report
+from quorate.loops.federation.setup import Settings
+from quorate.loops.federation.worker import departure
+from quorate.loops.federation.worker.preemption import Preempted
+from quorate.programs.rounds.messages import Report
 from tests.loops.federation.worker.stand_ins import Link, Rounds, Signal, make_state
 
 FILE = "quorate-ab-step-12.safetensors"

@@ -6,7 +6,7 @@ from statistics import fmean
 import pytest
 import torch
 
-from quorate.loops._federation.worker.fresh_optimizers import FreshOptimizers
+from quorate.loops.federation.worker.fresh_optimizers import FreshOptimizers
 
 BETA = 0.9
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import torch
 
-from quorate.loops._federation.worker.gpu import WorkerGpu
+from quorate.loops.federation.worker.gpu import WorkerGpu
 
 
 def test_masked_changes_stay_on_the_host():

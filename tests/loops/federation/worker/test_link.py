@@ -11,14 +11,14 @@ import pytest
 import torch
 
 from quorate.core.errors import RunError
-from quorate.engines.grpc import _reconnection, protocol
+from quorate.engines.grpc import protocol, reconnection
 from quorate.engines.grpc.connection import ServerUnreachable
 from quorate.engines.processes.coroutines import drive
-from quorate.loops._federation import wire
-from quorate.loops._federation.worker import link
+from quorate.loops.federation import wire
+from quorate.loops.federation.member import link
 from quorate.network.frames import frame, unframe
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.programs._rounds.messages import Farewell, Hello, Packet, Question, Reply, WantsModel
+from quorate.programs.rounds.messages import Farewell, Hello, Packet, Question, Reply, WantsModel
 from tests.loops.federation.server.stand_ins import JumpingSelector, make_setup
 from tests.loops.federation.worker.stand_ins import make_state
 
@@ -143,9 +143,9 @@ def server(monkeypatch):
     monkeypatch.setattr(link, "_POLL", 5.0)
     monkeypatch.setattr(link.x509, "request", lambda: SimpleNamespace(key=b"own key", certificate=b"request"))
     monkeypatch.setattr(asyncio, "run", server.start)
-    monkeypatch.setattr(_reconnection, "while_renewing", lambda coroutine, *_: coroutine)
-    monkeypatch.setattr(_reconnection, "back_off", lambda *_: asyncio.sleep(0.001))
-    for module in (link, _reconnection):
+    monkeypatch.setattr(reconnection, "while_renewing", lambda coroutine, *_: coroutine)
+    monkeypatch.setattr(reconnection, "back_off", lambda *_: asyncio.sleep(0.001))
+    for module in (link, reconnection):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=server.loop.time))
     yield server
     server.link.close()

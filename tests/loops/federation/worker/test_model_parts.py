@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import torch
 
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops.federation.member.model_parts import ModelParts
+from quorate.loops.federation.setup import Settings
 from tests.loops.federation.worker.stand_ins import make_model
 
 

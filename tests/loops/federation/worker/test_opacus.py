@@ -12,7 +12,7 @@ from torch.optim import SGD
 from torch.utils.data import RandomSampler, SequentialSampler
 
 from quorate.core.errors import QuorateError
-from quorate.loops._federation.worker import opacus
+from quorate.loops.federation.worker import opacus
 from tests.loops.federation.worker.stand_ins import DPOptimizer, make_model
 
 

@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import LambdaLR
 
-from quorate.loops._federation.worker import own_schedule
-from quorate.loops._federation.worker.own_schedule import OwnSchedule
-from quorate.loops._federation.worker.schedules import Schedules
-from quorate.loops._step.shared_rates import QueuedRates, read_rates
-from quorate.programs._rounds.messages import Schedule
+from quorate.loops.federation.worker import own_schedule
+from quorate.loops.federation.worker.own_schedule import OwnSchedule
+from quorate.loops.federation.worker.schedules import Schedules
+from quorate.loops.step.shared_rates import QueuedRates, read_rates
+from quorate.programs.rounds.messages import Schedule
 
 
 class HostRates(QueuedRates):

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorate.loops._federation.worker import preemption
+from quorate.loops.federation.worker import preemption
 
 MAIN = SimpleNamespace(ident=77)
 

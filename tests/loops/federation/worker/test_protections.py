@@ -10,14 +10,14 @@ from torch.optim import SGD, Adagrad, Adam
 
 from quorate.core.errors import QuorateError
 from quorate.core.keys import Signer
-from quorate.loops._federation.audits.periods import OPENING
-from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker import protections
-from quorate.loops._federation.worker.invitation import Invitation
-from quorate.loops._federation.worker.model_parts import ModelParts
-from quorate.loops.script._watched import WatchedScript
-from quorate.privacy.secure_aggregation._vaults import identity
-from quorate.programs._rounds.messages import Hello, Packet, Question, Reply, Schedule
+from quorate.loops.federation.audits.periods import OPENING
+from quorate.loops.federation.member.invitation import Invitation
+from quorate.loops.federation.member.model_parts import ModelParts
+from quorate.loops.federation.setup import Settings
+from quorate.loops.federation.worker import protections
+from quorate.loops.step.watched import WatchedScript
+from quorate.privacy.secure_aggregation.common.vaults import identity
+from quorate.programs.rounds.messages import Hello, Packet, Question, Reply, Schedule
 from tests.loops.federation.worker.stand_ins import DPOptimizer, Group, make_model
 
 pytestmark = pytest.mark.filterwarnings("error:this worker joins at step")  # which pyproject.toml ignores

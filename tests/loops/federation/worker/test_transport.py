@@ -15,15 +15,15 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning, RunError
-from quorate.loops._federation.worker import transport
-from quorate.loops._federation.worker.preemption import Preempted
-from quorate.loops._federation.worker.script_end import RunEnded
-from quorate.loops._log import RECEIVERS
-from quorate.loops._node.team import Team
-from quorate.loops.script import _watched
-from quorate.programs._rounds.averager import OtherRun
-from quorate.programs._rounds.messages import PARAMETERS, Cursor, Report, Schedule, compute_checksum, compute_crc
-from quorate.training._optimizer_trial import Behaviour
+from quorate.loops.federation.worker import transport
+from quorate.loops.federation.worker.preemption import Preempted
+from quorate.loops.federation.worker.script_end import RunEnded
+from quorate.loops.log import RECEIVERS
+from quorate.loops.node.team import Team
+from quorate.loops.step import watched
+from quorate.programs.rounds.averager import OtherRun
+from quorate.programs.rounds.messages import PARAMETERS, Cursor, Report, Schedule, compute_checksum, compute_crc
+from quorate.training.optimizer_trial import Behaviour
 from tests.loops.federation.worker.stand_ins import DPOptimizer, Group
 
 pytestmark = pytest.mark.filterwarnings("error:this worker joins at step")  # which pyproject.toml ignores
@@ -121,13 +121,13 @@ def test_with_opacus_the_server_chooses_no_seed_and_gets_no_logged_value(make_pr
     [(0, {"aggregator": "median"}, "robust aggregator"), (9, {}, "can't follow the run from its model of step 9")],
 )
 def test_an_optimizer_that_undoes_merges_needs_all_shared_steps(make_process, monkeypatch, step, settings, problem):
-    monkeypatch.setattr(_watched, "try_optimizer", lambda _: Behaviour(conflict="keeps master weights"))
+    monkeypatch.setattr(watched, "try_optimizer", lambda _: Behaviour(conflict="keeps master weights"))
     with pytest.raises(QuorateError, match=f"keeps master weights.*{problem}"):
         make_process(step=step).join(**settings)
 
 
 def test_merges_see_the_compensation_of_the_optimizer(process, monkeypatch):
-    monkeypatch.setattr(_watched.WatchedScript, "view_compensation", lambda *_: "compensation")
+    monkeypatch.setattr(watched.WatchedScript, "view_compensation", lambda *_: "compensation")
     monkeypatch.setattr(transport.ModelParts, "read", lambda _: {PARAMETERS: torch.zeros(3)})
     assert process.join().rounds.parts.parameters.compensation == "compensation"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.runs.federation.checks._overview import describe_start, lead_with_overview
+from quorate.runs.federation.checks.overview import describe_start, lead_with_overview
 from quorate.runs.recipe.recipe import load
 from tests.commands import RECIPES
 

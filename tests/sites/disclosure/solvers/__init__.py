@@ -7,7 +7,7 @@ guess is an interval (low, high), in which "yes" is 1 and "no" is 0. No solver s
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from quorate.statistics._disclosure.screening.recoding import Recoding
+from quorate.statistics.inputs.recoding import Recoding
 from quorate.statistics.results import Study
 from tests.sites.disclosure.population import SCALES
 from tests.sites.disclosure.rows import build_records, complete_task

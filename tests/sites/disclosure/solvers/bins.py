@@ -5,7 +5,7 @@ import itertools
 import numpy as np
 from scipy.special import expit
 
-from quorate.statistics._disclosure.answers import time_grid, time_tree
+from quorate.statistics.disclosure.answers import time_grid, time_tree
 from quorate.statistics.survival import _build_grid
 from tests.sites.disclosure.population import EARLIER_DEATHS
 from tests.sites.disclosure.solvers import follow_search, guess_near, weights

@@ -4,7 +4,7 @@ import itertools
 
 import numpy as np
 
-from quorate.privacy._threshold_tests import decode_verdicts
+from quorate.privacy.threshold_tests import decode_verdicts
 from tests.sites.disclosure.population import SCALES
 from tests.sites.disclosure.solvers.bins import list_counted_columns
 from tests.sites.disclosure.solvers.sums import isolate, read_sums

@@ -56,7 +56,7 @@ class Observer:
         before_each_call(patch, counting, "count_rows", self._counts)
         before_each_call(patch, ProtectedUpdates, "protect", self._protect)
         # Coarsened rows would lose the markers that tell people apart.
-        patch.setattr("quorate.sites._disclosure.training.model_inputs._write_rows", lambda data, rows: data)
+        patch.setattr("quorate.sites.disclosure.training.model_inputs._write_rows", lambda data, rows: data)
         before_each_call(patch, counting, "coarsen_columns", self._counts)
         local = Client.local
 

@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from quorate.core import keys
 from quorate.engines.grpc import client
 from quorate.network.identity import provisioning
+from quorate.sites.home.rules import load as load_rules
+from quorate.sites.home.site import Training, now
 from quorate.sites.site import work
-from quorate.sites.site.rules import load as load_rules
-from quorate.sites.site.site import Training, now
 from tests.sites.site.properties import pretrained
 from tests.sites.site.properties.cases import Offer
 from tests.sites.site.properties.observer import Observer, before_each_call

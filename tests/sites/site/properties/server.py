@@ -16,11 +16,11 @@ from quorate.core.settings import PrivacySettings
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc.questions import Answer
 from quorate.network import frames, serialization
-from quorate.privacy.secure_aggregation._vaults import simulated_participants
+from quorate.privacy.secure_aggregation.common.vaults import simulated_participants
 from quorate.tasks import Data
-from quorate.tasks.columns.deviations import suppress_small_counts
 from quorate.tasks.columns.shared import SharedColumn
 from quorate.tasks.data.description import describe
+from quorate.tasks.data.deviations import suppress_small_counts
 from tests.sites.site.properties.task_settings import AGE
 
 _CHUNK = 1 << 20

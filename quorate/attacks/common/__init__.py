@@ -1,0 +1,1 @@
+"""Support code for `quorate.attacks`, whose own files are its components."""

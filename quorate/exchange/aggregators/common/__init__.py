@@ -1,0 +1,1 @@
+"""Support code for `quorate.exchange.aggregators`, whose own files are its components."""

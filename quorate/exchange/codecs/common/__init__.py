@@ -1,0 +1,1 @@
+"""Support code for `quorate.exchange.codecs`, whose own files are its components."""

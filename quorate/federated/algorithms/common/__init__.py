@@ -1,0 +1,1 @@
+"""Support code for `quorate.federated.algorithms`, whose own files are its components."""

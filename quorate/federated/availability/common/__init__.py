@@ -1,0 +1,1 @@
+"""Support code for `quorate.federated.availability`, whose own files are its components."""

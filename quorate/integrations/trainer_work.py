@@ -1,0 +1,293 @@
+"""`distribute(trainer, split_work=True)`: the epochs and counters of `Trainer` follow the run's clock."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from itertools import chain, islice
+from statistics import fmean
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
+from transformers import Trainer, optimization
+
+from quorate.core.errors import QuorateError
+from quorate.core.library_versions import require_attributes, require_version
+from quorate.integrations.epochs import Epochs, Interval
+from quorate.loops.script.hooks import replace_attributes
+from quorate.loops.script_warnings import warn_in_script
+from quorate.loops.work.loaders import find_length
+from quorate.tasks.models.transformers_internals import LOAD_TRAINING_STATE, RUN_EPOCH, has_created_scheduler
+
+
+def _require_splittable(trainer: Trainer) -> None:
+    # The trainer must end a shorter accumulation by its batches, since its local count of them can't be changed.
+    require_version("Trainers with `split_work`", "transformers", "5.27")
+    require_attributes("transformers", trainer, "get_batch_samples", "get_resumed_dataloader")
+    args = trainer.args
+    if getattr(args, "train_sampling_strategy", None) == "batch_rebalance":
+        raise QuorateError(
+            '`train_sampling_strategy="batch_rebalance"` divides the data itself, so `split_work` can\'t',
+            'train_sampling_strategy="group_by_length"',
+        )
+    if args.data_seed not in (None, args.seed):
+        warn_in_script("with `split_work`, `seed` orders the data, and not `data_seed`")
+    if hasattr(args, "num_generations"):
+        raise QuorateError(
+            f"`{type(trainer).__name__}` shares its generations among processes and steps, so no batch can be skipped",
+            "leave out `split_work`",
+        )
+
+
+class _WholeLoader:
+    """The training loader, as Accelerate has not sharded it. It notes where the trainer wants to begin."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+        self.epoch = 0
+        self.first = 0
+        self.length: int | None = None
+        """That of a party's epochs, once it is known."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "loader":
+            raise AttributeError(name)
+        return getattr(self.loader, name)
+
+    def __len__(self) -> int:
+        return self.length or len(self.loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from islice(self.loader, self.first, None)  # a generator, so that an unused one starts no processes
+
+    def resume(self, num_batches: int) -> _WholeLoader:
+        self.first = num_batches
+        return self
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+        parts = [getattr(self.loader, name, None) for name in ("batch_sampler", "sampler", "dataset")]
+        for each in (self.loader, *parts):
+            if hasattr(each, "set_epoch"):
+                each.set_epoch(epoch)
+
+
+class _PartyEpochs:
+    """Corrects what a trainer has computed from its own loader, once the parties have counted their batches."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        require_attributes("transformers", trainer, LOAD_TRAINING_STATE, RUN_EPOCH)
+        self._trainer = trainer
+        self._lengths: dict[str, int] = {}  # the arguments of `RUN_EPOCH` that change
+
+    def list_replacements(self) -> dict[str, Any]:
+        """Return the trainer's methods that depend on the length of an epoch."""
+        trainer = self._trainer
+        return {
+            LOAD_TRAINING_STATE: partial(self._load_state, getattr(trainer, LOAD_TRAINING_STATE)),
+            RUN_EPOCH: partial(self._run_epoch, getattr(trainer, RUN_EPOCH)),
+        }
+
+    def _load_state(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[int, int]:
+        load(*args, **kwargs)
+        return 0, 0  # the epoch and the batch of a checkpoint are not known yet
+
+    def follow(self, loader: _WholeLoader) -> None:
+        """Give the trainer's state and its own schedule the length of a run over all parties' data."""
+        trainer = self._trainer
+        args = trainer.args
+        state = trainer.state
+        epochs, steps, *_, batches, max_steps = trainer.set_initial_training_values(args, loader)
+        done_epochs, done_steps = divmod(state.global_step, steps)
+        self._lengths = {
+            "steps_in_epoch": batches,
+            "num_update_steps_per_epoch": steps,
+            "epochs_trained": done_epochs,
+            "steps_trained_in_current_epoch": 0
+            if args.ignore_data_skip
+            else done_steps * args.gradient_accumulation_steps,
+        }
+        state.max_steps = max_steps
+        state.num_train_epochs = epochs
+        state.compute_steps(args, max_steps)
+        if has_created_scheduler(trainer) and isinstance(trainer.lr_scheduler, LambdaLR):
+            self._rebuild_schedule(trainer.lr_scheduler, max_steps)
+
+    def _rebuild_schedule(self, scheduler: LambdaLR, steps: int) -> None:
+        trainer = self._trainer
+        with replace_attributes(trainer, lr_scheduler=None):
+            scheduler.lr_lambdas = trainer.create_scheduler(num_training_steps=steps).lr_lambdas
+        factors = (each(scheduler.last_epoch) for each in scheduler.lr_lambdas)
+        for group, base, factor in zip(scheduler.optimizer.param_groups, scheduler.base_lrs, factors, strict=True):
+            group["lr"] = base * factor
+
+    def _run_epoch(self, run: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
+        run(**arguments | self._lengths, epoch=epoch + self._lengths.get("epochs_trained", 0))
+
+
+class TrainerWork:
+    """Gives a trainer this worker's batches, and is its `Counters`.
+
+    Args:
+        divide: Returns this process's part of a loader, if several processes together are one machine.
+        is_party: Whether the trainer has `samples`.
+
+    Raises:
+        QuorateError: If the trainer's batches can't be skipped.
+    """
+
+    _loader: _WholeLoader
+    _epochs: Epochs
+
+    def __init__(self, trainer: Trainer, divide: Callable[[Any], Any] | None = None, is_party: bool = False) -> None:
+        _require_splittable(trainer)
+        self._party = _PartyEpochs(trainer) if is_party else None
+        self._divide = divide
+        self._trainer = trainer
+        self._skipped = 0  # the steps just before the present one
+        self._scales: deque[float | None] = deque()  # of a divided step's next batches; None: another worker has it
+        self._own_loss: Any = None  # so far, in a step whose micro-batches the processes share
+        self.scale = 1.0
+        """The factor with which the present batch's loss counts."""
+
+    @property
+    def is_party(self) -> bool:
+        """Whether the length of an epoch depends on the other parties' data."""
+        return self._party is not None
+
+    def attach(self) -> AbstractContextManager[None]:
+        """Return the context in which to run `trainer.train`."""
+        trainer = self._trainer
+        return replace_attributes(
+            trainer,
+            get_train_dataloader=partial(self._make_loader, trainer.get_train_dataloader),
+            get_resumed_dataloader=_WholeLoader.resume,
+            get_batch_samples=partial(self._take_batches, trainer.get_batch_samples),
+            training_step=partial(self._run_training_step, trainer.training_step),
+            **({} if self._party is None else self._party.list_replacements()),
+        )
+
+    def begin(self, stack: ExitStack) -> None:
+        """Follow the clock of the open loop, until the stack is closed."""
+        trainer = self._trainer
+        self._loader = trainer.callback_handler.train_dataloader
+        self._epochs = Epochs(self, [trainer, *trainer.callback_handler.callbacks], stack)
+        self._epochs.set_clock()
+        if self._party is not None and self._epochs.has_own_data:
+            self._loader.length = self._epochs.count_batches(self._loader.loader)
+            self._party.follow(self._loader)
+            self._epochs.set_length(trainer.state.max_steps)
+        scheduler = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)
+        if not isinstance(scheduler, LRScheduler | optimization.GreedyLR):
+            raise QuorateError(
+                f"`split_work` can't call a `{type(scheduler).__name__}` for the steps that it skips",
+                "use a subclass of `torch.optim.lr_scheduler.LRScheduler`",
+            )
+
+    def _make_loader(self, make: Callable[[], Any]) -> _WholeLoader:
+        with replace_attributes(self._trainer.accelerator, prepare_data_loader=lambda loader, *_, **__: loader):
+            loader = make()
+        return _WholeLoader(loader if self._divide is None else self._divide(loader))
+
+    def _take_batches(
+        self, take: Callable[..., Any], epoch_iterator: Iterator[Any], num_batches: int, device: Any
+    ) -> Any:
+        self._skipped = 0
+        self._scales.clear()
+        self._own_loss = None
+        if not self._epochs.can_split(self._loader.loader):
+            return take(epoch_iterator, num_batches, device)
+        epoch = self._epochs.current or self._epochs.begin(self._loader.loader, self._loader.first)
+        taken = epoch.take_step()
+        if not taken or not epoch.divider.is_dividing:
+            return take(chain((batch for batch, _ in taken), epoch), num_batches, device)
+        # The trainer counts its batches to tell when it steps. So it gets all, but only computes the last ones.
+        left_out = epoch.divider.count_micro_batches() - len(taken)
+        self._scales.extend([None] * left_out + [scale for _, scale in taken])
+        if epoch.divider.is_in_order:
+            self._own_loss = 0.0
+        batches = [batch for batch, _ in taken]
+        return [batches[0]] * left_out + batches, self._count_tokens(take, taken, epoch.divider.is_in_order, device)
+
+    def _count_tokens(
+        self, take: Callable[..., Any], taken: list[tuple[Any, float]], is_exact: bool, device: Any
+    ) -> Any:
+        """Return the trainer's `num_items_in_batch` for a divided step, with which its scaled losses add up."""
+        args = self._trainer.args
+        own = [batch for batch, scale in taken if scale]
+        with replace_attributes(args, average_tokens_across_devices=False):  # which would gather in every step
+            _, tokens = take(iter(own or [taken[0][0]]), max(1, len(own)), device)
+        if tokens is None:
+            return None
+        processes = self._epochs.processes
+        mean = float(torch.as_tensor(tokens).flatten()[0]) if own else 0.0
+        if args.average_tokens_across_devices and processes.shards > 1:
+            mean = fmean(processes.gather(mean))
+        elif is_exact:
+            mean = fmean(processes.gather_replicas(mean))
+        total = mean * (max(scale for _, scale in taken) or 1.0)
+        if args.average_tokens_across_devices:  # the trainer multiplies each loss by that number
+            total *= self._trainer.accelerator.num_processes
+        return torch.full_like(torch.as_tensor(tokens), total, dtype=torch.float32)
+
+    def _run_training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Count the loss for the skipped steps, too: the trainer divides the sum by a difference of global steps."""
+        scale = self._scales.popleft() if self._scales else 1.0
+        if scale is None:
+            return torch.zeros((), device=self._trainer.args.device)
+        self.scale = scale
+        if self._epochs.current is not None:
+            self._epochs.current.divider.scale = scale
+        loss = step(*args, **kwargs) * (scale * (1 + self._skipped))
+        if self._own_loss is None:
+            return loss
+        # The trainer's last result has only this process's losses, whose share of the step may be larger or smaller.
+        self._own_loss = self._own_loss + loss
+        if self._scales:
+            return torch.zeros_like(loss)
+        return torch.full_like(loss, fmean(self._epochs.processes.gather_replicas(float(self._own_loss))))
+
+    def update_epoch(self) -> None:
+        """Correct the fractional epoch, which the trainer computes from the batches that it has seen."""
+        state = self._trainer.state
+        if self._epochs.current is not None:
+            length = find_length(self._loader) or state.max_steps * self._trainer.args.gradient_accumulation_steps
+            state.epoch = self._loader.epoch + self._epochs.current.position / length
+
+    def end_epoch(self) -> None:
+        """End the pass; the next one begins at its first batch."""
+        self._epochs.end()
+        self._loader.first = 0
+
+    def get_step(self) -> int:
+        """See `Counters`."""
+        return int(self._trainer.state.global_step)
+
+    def list_intervals(self) -> list[Interval]:
+        """See `Counters`."""
+        args = self._trainer.args
+        state = self._trainer.state
+        intervals = [Interval("max_steps", state.max_steps, state.global_step, "end")]
+        if args.logging_strategy == "steps":
+            intervals.append(Interval("logging_steps", int(state.logging_steps), state.global_step, "log"))
+        if args.eval_strategy == "steps":
+            intervals.append(Interval("eval_steps", int(state.eval_steps), state.global_step))
+        if args.save_strategy == "steps":
+            intervals.append(Interval("save_steps", int(state.save_steps), state.global_step))
+        return intervals
+
+    def get_accumulation(self) -> int:
+        """See `Counters`."""
+        return int(self._trainer.args.gradient_accumulation_steps)
+
+    def skip_micro_batches(self, batches: int) -> None:
+        """Do nothing, since the trainer gets stand-ins for them."""
+
+    def skip(self, batches: int, steps: int) -> None:
+        """See `Counters`."""
+        self._skipped += steps
+        self._trainer.state.global_step += steps
+        self.update_epoch()

@@ -1,0 +1,1 @@
+"""What workers, parties and auditors of a federation share: invitation, home, link, and the model's parts."""

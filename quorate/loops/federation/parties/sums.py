@@ -1,0 +1,235 @@
+"""A party's sums through the server. Its first process talks to the server, and the others follow."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import RunError
+from quorate.core.messages import Message
+from quorate.core.terminal import escape_line
+from quorate.loops.federation.masks.holder import Holder, add_masks
+from quorate.loops.federation.masks.words import encode_numbers
+from quorate.loops.federation.parties import terms
+from quorate.loops.federation.parties.worker import PartyWorker
+from quorate.loops.node.team import Team
+from quorate.loops.parties.sums import Summed
+from quorate.loops.script.clock import Clock
+from quorate.programs.rounds.coding import read_message
+from quorate.programs.rounds.messages import InvalidMessage, Noise, Packet, Term, Topic, Total
+
+_MOST_OBJECTIONS = 3
+_NOT_COUNTED = (
+    "a party is missing, so the parties can't count their rows and batches; with masks, that needs all of them",
+    "start the missing party, and then this one again",
+)
+
+Run = Callable[[Callable[[PartyWorker], Coroutine[Any, Any, Any]]], Any]
+"""Runs a call of the worker on the first process, lets the others follow its news, and returns its JSON result."""
+
+
+class _Answer(NamedTuple):
+    """What all processes of a party learn of a step's sum; see `Summed`."""
+
+    position: float | None = None
+    parties: int = 0
+    numbers: Sequence[float] = ()
+    has_overflow: bool = False
+
+
+def _read_numbers(total: Total, packet: Packet, template: Tensor) -> list[float]:
+    """Return the exact sums of a total; [] if it has no sum."""
+    if not total.parties:
+        return []
+    numbers: list[float] = read_message(packet.tensors, terms.NUMBERS, (template,))[0].tolist()
+    return numbers
+
+
+class ServerSums:
+    """See `Sums`.
+
+    Args:
+        counts: The answers of `count`, which the worker passes on to a new server.
+    """
+
+    def __init__(
+        self, run: Run, team: Team, clock: Clock, has_masks: bool, counts: dict[str, tuple[float, ...]]
+    ) -> None:
+        self.run = run
+        self._team = team
+        self._clock = clock
+        self.has_masks = has_masks
+        self.hides_weights = has_masks
+        self._counts = counts
+        self.holder: Holder | None = None
+        """The keys of the first process, if it masks its terms."""
+        self._committee = 0
+        self._holders: Tensor | None = None
+        self._sequence = 0
+        self._parties = 0  # of the roll
+        self.members: set[str] = set()
+        """The names of the parties, as the server has given them."""
+        self._calls_roll = False
+        self._objections = 0
+        self._values: Tensor | None = None  # of the last total, on the first process
+        self.position: float | None = None
+        """The clock of the furthest parties before the present step, if a total has told it."""
+        self.report: Callable[[], Mapping[str, Any]] = dict
+        """Returns the fields of a step's term that tell the server how the parties train."""
+        self.get_position: Callable[[], tuple[int, int] | None] = lambda: None
+        """Returns the field `position` of a term."""
+
+    def make_term(self, worker: PartyWorker, topic: Topic, **fields: Any) -> Term:
+        """Return the next term."""
+        self._sequence += 1
+        clock = self._clock.time + self._clock.credit if self._clock.is_used else 0.0
+        fields |= {"step": worker.step, "clock": clock, "position": self.get_position()}
+        return Term(sequence=self._sequence, topic=topic, committee=self._committee, **fields)
+
+    def pack(
+        self, term: Term, numbers: Tensor, values: Tensor | None = None, spacing: float | None = None
+    ) -> dict[str, Message]:
+        """Return the tensors of a term, with masks if the run has them."""
+        if self.holder is None:
+            tensors: dict[str, Message] = {terms.NUMBERS: (numbers.float() if term.topic == "step" else numbers,)}
+            if values is not None:
+                tensors[terms.VALUES] = terms.take_values(values, spacing)
+            return tensors
+        if self._holders is None:  # the server answers with their keys
+            return {}
+        words: Message = (numbers.clone() if term.topic == "tally" else encode_numbers(numbers),)
+        if values is not None:
+            words += (terms.take_words(values, term),)
+        return {terms.MASKED: add_masks(words, terms.compute_subject(term), self._holders, self.holder.begin_upload())}
+
+    async def ask(self, worker: PartyWorker, term: Term, tensors: Mapping[str, Message]) -> tuple[Total, Packet] | None:
+        """Send a term, and return its total; see `PartyWorker.ask`."""
+        packets = await worker.ask([Packet(term, tensors)])
+        return None if packets is None else (self._read_total(packets[0]), packets[0])
+
+    def _read_total(self, packet: Packet) -> Total:
+        """Return the header of a total, and keep the keys that have come with it."""
+        total = packet.header
+        assert isinstance(total, Total)
+        self.members.update(total.members)
+        if terms.HOLDERS in packet.tensors:
+            if [(each.dtype, each.dim()) for each in packet.tensors[terms.HOLDERS]] != [(torch.uint8, 2)]:
+                raise InvalidMessage("keys of another form")
+            self._holders = packet.tensors[terms.HOLDERS][0].clone()
+            self._committee = total.committee
+        return total
+
+    def count(self, name: str, numbers: Sequence[float]) -> Sequence[float] | None:
+        """See `Sums`."""
+        own = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+
+        async def ask(worker: PartyWorker) -> tuple[list[float], bool]:
+            while True:
+                term = self.make_term(worker, "count", numbers=len(own), name=name)
+                answer = await self.ask(worker, term, self.pack(term, own))
+                if answer is not None and not answer[0].repeats:
+                    return [answer[0].parties, *_read_numbers(*answer, own)], worker.is_over
+
+        found, is_over = self.run(ask)
+        if found[0]:
+            self._counts[name] = tuple(found)
+            return self._counts[name]
+        if not is_over:
+            raise RunError(*_NOT_COUNTED)
+        return None
+
+    def call_roll(self) -> bool:
+        """Join the parties that share gradients, if that is due; return whether the roll is a new one."""
+
+        async def ask(worker: PartyWorker) -> float | None:
+            if worker.is_in_roll and not self._calls_roll:
+                return None
+            while worker.shares_gradients and not worker.averager.called.is_final:
+                answer = await self.ask(worker, self.make_term(worker, "roll"), {})
+                if answer is not None and answer[0].is_skipped:
+                    worker.is_step_skipped = True
+                    return answer[0].clock
+                if answer is not None:
+                    worker.join_roll(answer[0])
+                    self._parties = answer[0].parties
+                    self._calls_roll = False
+                    return answer[0].clock
+            return None
+
+        self.position = self.run(ask)
+        return self.position is not None
+
+    def add(
+        self,
+        name: str,
+        numbers: Tensor,
+        values: Tensor | None,
+        spacing: float | None,
+        is_fault: bool,
+        is_scaled: bool,
+        noise: Noise | None = None,
+    ) -> Summed:
+        """See `Sums`. A term whose total is lost is not sent again, since two sums might then differ by it alone."""
+        is_fault |= not numbers.abs().max() <= terms.LARGEST_NUMBER
+        # A key holder's reply would wait behind its further parts, so masked terms gain nothing from them.
+        parts = [terms.Part(numbers, values)] if self.hides_weights else terms.split(numbers, values)
+
+        def make_packets(worker: PartyWorker) -> Iterator[Packet]:
+            common = {"name": name, "roll": worker.roll, "parties": self._parties, "parts": len(parts)}
+            common |= {"is_fault": is_fault, "is_scaled": is_scaled, **self.report()}
+            common |= {"is_exact": spacing is None, "noise": noise}
+            for part, (exact, rounded) in enumerate(parts):
+                entries = 0 if rounded is None else len(rounded)
+                term = self.make_term(worker, "step", part=part, numbers=len(exact), entries=entries, **common)
+                yield Packet(term, {} if is_fault else self.pack(term, exact, rounded, spacing))
+
+        async def ask(worker: PartyWorker) -> _Answer:
+            if worker.is_step_skipped:
+                return _Answer(self.position)
+            if not self.count_roll(worker):
+                return _Answer()
+            packets = await worker.ask(make_packets(worker))
+            if packets is None:
+                return _Answer()
+            totals = [self._read_total(each) for each in packets]
+            self._follow(worker, totals)
+            first = totals[0]
+            # If a party has left between two parts, its weight would be in the sum without all of its values.
+            if not first.parties or any(each.parties != first.parties for each in totals):
+                return _Answer(first.clock, has_overflow=any(each.has_overflow for each in totals))
+            sums, self._values = terms.join(packets, parts, is_exact=spacing is None)
+            return _Answer(first.clock, first.parties, sums.tolist())
+
+        answer = _Answer(*self.run(ask))
+        self.position = answer.position
+        if not answer.parties:
+            return Summed(0, has_overflow=answer.has_overflow)
+        summed, self._values = self._values, None
+        if values is not None:
+            if summed is None:  # the first process keeps the residual
+                summed = torch.zeros_like(values.zero_(), dtype=torch.float32)
+            self._team.follow_tensors([summed])
+        sums = torch.tensor(answer.numbers, dtype=torch.float64, device="cpu")
+        return Summed(answer.parties, sums, summed)
+
+    def count_roll(self, worker: PartyWorker) -> int:
+        """Return the parties of the present step's sums; 0 if `add` would send nothing."""
+        if worker.is_step_skipped or not worker.is_in_roll or worker.averager.called.is_final:
+            return 0
+        return self._parties
+
+    def _follow(self, worker: PartyWorker, totals: Sequence[Total]) -> None:
+        for total in totals:
+            self._calls_roll |= total.calls_roll
+            worker.is_round_called |= total.calls_round
+            worker.is_step_skipped |= total.is_skipped
+            worker.step = max(worker.step, total.step)
+        note = totals[0].note
+        self._objections = self._objections + 1 if note else 0
+        if self._objections == _MOST_OBJECTIONS:
+            raise RunError(
+                f"this party can't share gradients: {escape_line(note)}", "run the same script at all parties"
+            )

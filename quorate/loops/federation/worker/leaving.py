@@ -1,0 +1,173 @@
+"""Ends a worker's part in a run: with its loop, with the run, or after SIGTERM."""
+
+from __future__ import annotations
+
+from quorate.core.errors import QuorateError
+from quorate.loops.federation.early_end import describe_departure
+from quorate.loops.federation.parties.validator import Validator
+from quorate.loops.federation.worker.common_model import ServerModel
+from quorate.loops.federation.worker.connection import Connection
+from quorate.loops.federation.worker.longer_loop import LongerLoop, describe_idle_steps
+from quorate.loops.federation.worker.preemption import STATUS, Preempted
+from quorate.loops.federation.worker.rates import RunRates
+from quorate.loops.federation.worker.script_end import RunEnded, ScriptEnd, describe_interruption, find_script_line
+from quorate.loops.script.sharding import reshard
+from quorate.loops.step.watched import WatchedScript
+from quorate.programs.rounds.messages import Ending
+
+
+class Leaving:
+    """All processes of a worker make the same calls."""
+
+    script_end: ScriptEnd
+
+    def __init__(
+        self, script: WatchedScript, run: Connection, common: ServerModel, rates: RunRates, validator: Validator
+    ) -> None:
+        self._script = script
+        self._run = run
+        self._common = common
+        self._rates = rates
+        self._validator = validator
+        self.interrupts = True
+        """Whether to leave a loop that goes on after the run's end; a framework does that by itself."""
+        self.is_in_step = False
+        self.is_replayable = False
+        """Whether the function of `audited` runs, which may go on after its update."""
+        self.longer_loop = LongerLoop()
+        self.passes = 0.0
+        """The result of `LongerLoop.count_passes` at the loop's end."""
+        self._loop_steps: int | None = None  # of a loop that is longer than the run, once that has ended
+        self._is_closing = False
+
+    def check_step(self, is_ahead: bool) -> None:
+        """Before a step, end the run at the end of its schedule, and leave a loop that has too many steps left."""
+        run = self._run
+        clock = self._script.clock
+        if clock.is_used:
+            if run.is_over and self.interrupts and clock.time > self._rates.count_clock_steps():
+                raise self._interrupt(find_script_line())
+            return
+        if is_ahead and self.interrupts and self._rates.schedules.own.is_exhausted():
+            self.send_last_steps()
+        if run.is_over and self._loop_steps is None:
+            self._compare_loops()
+        if run.is_over or run.has_left:
+            self._rates.schedules.own.hold()
+            if self.interrupts and not self._may_go_on():
+                raise self._interrupt(find_script_line())
+
+    def _compare_loops(self) -> None:
+        """Warn if the script has passes left that the worker whose loop has ended the run has made."""
+        run = self._run
+        steps = self.longer_loop.compare(run.state.passes, run.step)
+        self._loop_steps = run.team.follow_numbers([steps])[0]
+        if self._loop_steps:
+            run.warn(describe_idle_steps(run.step, self._loop_steps))
+
+    def _may_go_on(self) -> bool:
+        run = self._run
+        total = self._loop_steps or run.step
+        return run.is_over and self.script_end.allow_step(run.made, self._rates.schedules.loaded_steps, total)
+
+    def _interrupt(self, line: str) -> RunEnded:
+        """Say what has not run of a loop that is left at a line, and return the exception that leaves it."""
+        run = self._run
+        self._script.was_interrupted = True
+        self._common.load()  # the last forward pass has changed the running statistics
+        text = describe_interruption(line, run.made, run.step, self._script.is_enclosed)
+        if not self._script.is_enclosed:
+            return RunEnded(text)
+        if run.made < run.step or self._script.uses.has_any_use:
+            run.warn(text)
+        elif run.worker is not None:  # a loop that is meant to be ended
+            run.log(text)
+        return RunEnded()
+
+    def end_script(self) -> None:
+        """End the script after SIGTERM, unless a step or an exchange is changing the model."""
+        if not (self.is_in_step or self._run.is_exchanging or self.is_replayable or self._is_closing):
+            self._is_closing = True
+            self._script.was_interrupted = True
+            raise Preempted
+
+    def begin_exit(self, error: BaseException | None) -> None:
+        """Hand in the steps of a script that an exception ends after SIGTERM; its other processes may be gone."""
+        run = self._run
+        self._is_closing = True
+        if error is not None:
+            self._script.between_passes.close()
+        if error is None or run.preemption.seconds is None:
+            return
+        if isinstance(error, SystemExit) and not error.code:  # Lightning's; nobody would replace such a worker
+            error.code = STATUS
+        if run.worker is None or run.is_over or run.has_left:
+            return
+        if run.team.is_sharded:
+            run.log("this worker ends between two steps, so the unsent steps of its sharded model are lost")
+            return
+        if run.is_exchanging:
+            run.log("this worker ends within an exchange, so its unsent steps are lost")
+            return
+        run.is_alone = True
+        try:
+            self._common.require_no_load()
+            run.call(run.departure.hand_in())
+        except QuorateError as failure:
+            run.log(f"this worker can't hand in its last steps: {failure}")
+
+    def send_last_steps(self, has_stepped: bool = False) -> None:
+        """Leave the run, or end it, and load its last model; `has_stepped`: the script has not run since its step."""
+        run = self._run
+        run.has_left = True
+        reshard(self._script.model)
+        if not run.is_over and not has_stepped:
+            self._common.check_last_weights()
+        clock = self._script.clock.time if self._script.clock.is_used else 0
+        has_notice = run.preemption.seconds is not None and clock != run.settings.steps
+        self.passes = self.longer_loop.count_passes(run.made) if not has_notice else 0.0
+        if run.worker is not None and has_notice and not run.is_over:
+            run.call(run.departure.hand_in())
+        elif run.worker is not None:
+            run.call(run.worker.finish(clock, self._choose_ending(clock)))
+        run.is_exchanging = True  # the other processes wait here
+        run.follow()
+        run.is_exchanging = False
+        if not run.is_over and not has_notice:
+            run.warn(describe_departure(run.settings, run.step, clock))
+
+    def _choose_ending(self, clock: int) -> Ending:
+        """Return what the end of a party's loop means for the others."""
+        run = self._run
+        if not run.settings.own_data or run.is_over:
+            return "usual"
+        # With a clock, all parties have the same loop, so one that ends has been told so by a validation.
+        steps = run.settings.steps
+        is_common_end = steps is None or clock >= steps or self._validator.has_just_pooled
+        knows_less = self._script.clock.is_behind or self._validator.lacks_result
+        if self._script.clock.is_used and is_common_end and not knows_less:
+            return "run"
+        run.log(f"step {run.step}: this party's loop has ended; it waits for the others', and gets their last model")
+        return "own"
+
+    def finish(self) -> None:
+        """Send the last steps, and say what the script has missed."""
+        run = self._run
+        if not run.has_left:
+            self.send_last_steps()
+        # Lookahead writes after the step that ends the run.
+        if any(len(each) > 1 for each in self._script.layers):
+            self._common.load()
+        if self.script_end.cut_passes and not self._script.was_interrupted:
+            run.warn(self.script_end.describe_cut_passes(run.made))
+        if run.is_over and not self._script.was_interrupted:
+            self._script.uses.finish(all_save=False, steps=self._script.clock.get_length())
+        if run.parts.compute_frozen_checksum() != run.parts.setup.frozen:
+            run.warn("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
+
+    def has_ended_loop(self, kind: type[BaseException] | None) -> bool:
+        """Return whether the run's end has caused an exception, after which the script goes on."""
+        if kind is StopIteration and self.script_end.cut_passes:  # the script has not expected its loader to end
+            self._interrupt("`next()`")
+            return True
+        return kind is RunEnded

@@ -1,0 +1,75 @@
+"""Checks that equal gradients make equal steps: the workers compare their learning rates, and then their weights."""
+
+from __future__ import annotations
+
+from quorate.loops.group.common_draws import CommonDraws
+from quorate.loops.group.program_adapter import LoopTraining
+from quorate.loops.node.replicas import Replicas
+from quorate.loops.script.model_views import ParametersView
+from quorate.loops.script.sharding import get_local
+from quorate.loops.script_warnings import warn_in_script
+
+_COMPARED = 4096  # entries of the replicas
+_STEPS_BETWEEN_COMPARISONS = 64
+
+
+class EqualReplicas:
+    """The processes that hold the same parameters of one optimizer; all of them must make the same calls."""
+
+    def __init__(self, training: LoopTraining, replicas: Replicas) -> None:
+        self._training = training
+        self.replicas = replicas
+        self.draws = CommonDraws(replicas, replicas.device)
+        self.due = 0
+        """The step from which on the weights are compared again."""
+        self._has_followers = False
+
+    def compare_rates(self) -> None:
+        """Compare the learning rates now."""
+        rates = self._training.rates
+        node = self.replicas.node
+        with self._training.time_program():
+            rates.compare(node._gather_numbers(rates.write()), node.rank)
+
+    def compare_if_due(
+        self, view: ParametersView, step: int, have_all_met: bool, is_exchanging: bool, is_averaged: bool
+    ) -> None:
+        """Compare the learning rates just after the workers have waited for each other anyway."""
+        training = self._training
+        rates = training.rates
+        had_followers = self._has_followers
+        self._has_followers = bool(training.laggards.followers)
+        if self._has_followers:  # the rates travel with the rounds
+            return
+        if had_followers:  # each has known only of its own differences
+            with training.time_program():
+                rates.have_differed = any(self.replicas.gather_json(rates.have_differed))
+            self.compare_rates()
+        if rates.is_due(have_all_met, is_exchanging) and not training.is_uneven:
+            had_differed = rates.have_differed
+            self.compare_rates()
+            all_have_updated = is_averaged and not rates.absent
+            if all_have_updated and rates.have_differed and not had_differed:
+                # Equal gradients have made unequal steps, which a program that averages gradients would never undo.
+                self.replicas.broadcast([get_local(each) for each in view.parameters])
+            elif all_have_updated and not rates.have_differed:
+                self.compare_weights(view, step)
+        rates.count_step()
+
+    def compare_weights(self, view: ParametersView, step: int) -> None:
+        """If that is due, and the weights differ, continue from rank 0's weights and optimizer."""
+        if step < self.due or self._training.is_uneven:
+            return
+        self.due = step + min(step, _STEPS_BETWEEN_COMPARISONS)
+        entries = view.flat_layout.parameters.numel
+        if not self.replicas.find_different([view.sample(entries // _COMPARED | 1, entries)]):
+            return
+        self.due = 0
+        self.replicas.broadcast([get_local(each) for each in view.parameters])
+        self._training.optimizers.equalize(self.replicas, averages=False)
+        self.draws.expect_draws()
+        if self.replicas.node.rank == 0:
+            warn_in_script(
+                "equal gradients have given the workers different weights, as with an optimizer that also uses its"
+                " worker's own loss or Hessian; all continue from those of rank 0 whenever that is found"
+            )

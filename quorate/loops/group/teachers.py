@@ -1,0 +1,61 @@
+"""Averages a script's moving averages of the weights, such as a momentum teacher, at the end of its loop.
+
+With local steps, each one follows its own worker's model. The update is linear, so their mean is the moving average of
+the workers' mean model.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from traceback import walk_stack
+from typing import Any
+
+from torch import nn
+
+from quorate.core.library_files import is_library_file
+from quorate.loops.node.replicas import Replicas
+from quorate.loops.script.averages import AverageWatch
+from quorate.loops.script.sharding import get_local
+from quorate.loops.source.reachable import read_locals
+
+
+def _list_variables() -> Iterator[tuple[str, Any]]:
+    """Yield the variables of the script's running functions, and then the global ones."""
+    frames = [each for each, _ in walk_stack(sys._getframe()) if not is_library_file(each.f_code.co_filename)]
+    for frame in frames:
+        yield from read_locals(frame).items()
+    for namespace in {id(each.f_globals): each.f_globals for each in frames}.values():
+        yield from list(namespace.items())
+
+
+class Teachers:
+    """The moving averages outside the model. Those within it get the values of rank 0, as all untrained parameters."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._watch = AverageWatch(model)
+
+    def end_step(self) -> None:
+        """Look for moving averages."""
+        self._watch.end_step(_list_variables)
+
+    def average(self, replicas: Replicas, weight: float) -> None:
+        """Average those that all workers have; all must call this.
+
+        A slow worker may have made too few steps to notice one, so it is enough that any worker has.
+        """
+        found = self._watch.list_averages(_list_variables()) if self._watch.has_averages else []
+        names = sorted({name for each in replicas.gather_json([each.name for each in found]) for name in each})
+        if not names:
+            return
+        inside = {get_local(each).data_ptr() for each in (*self._model.parameters(), *self._model.buffers())}
+        copies = {each.name: each.tensors for each in self._watch.list_copies(_list_variables())}
+        for name in names:
+            tensors = [each for each in copies.get(name, ()) if each.data_ptr() not in inside]
+            tensors = [each for each in tensors if not each.is_inference() and 0 not in each.stride()]
+            types = replicas.gather_json([[str(each.dtype), list(each.shape)] for each in tensors])
+            if all(each == types[0] for each in types):  # a script may keep its average on rank 0 alone
+                different = replicas.find_different(tensors)
+                replicas.average([each for each in different if each.is_floating_point()], weight)
+                replicas.overwrite([each for each in different if not each.is_floating_point()])

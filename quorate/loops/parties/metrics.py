@@ -1,0 +1,238 @@
+"""`quorate.pool_metrics`, which gives all parties a validation's result on all of their held-out rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from math import nan
+from numbers import Integral
+from typing import Any
+
+import torch.distributed as dist
+
+from quorate.core.errors import QuorateError, suggestion
+from quorate.core.torchrun import under_torchrun
+from quorate.loops.log import is_name, is_number
+from quorate.loops.parties.binned import MOST_WORDS, Binning, count_words, find_last_stage
+from quorate.loops.parties.party import Party
+from quorate.loops.parties.predictions import Predictions
+from quorate.loops.parties.sums import OwnMetrics, Pooled
+from quorate.loops.parties.tallies import MOST_ROWS
+from quorate.loops.script_warnings import warn_in_script
+from quorate.programs.rounds.messages import LONGEST_NAME, MOST_VALUES, Mean
+
+_CURRENT: ContextVar[tuple[Party, Callable[[], bool]] | None] = ContextVar("party", default=None)
+_HAS_LEFT: ContextVar[bool] = ContextVar("has_left", default=False)
+OWN_MODELS = (
+    "a party has validated a model of its own, which the others don't have; validate after a loop over"
+    " `quorate.split_work(loader)`, or within `with loop.common():`"
+)
+NO_ROWS = "no party has held-out rows"
+OTHER_FORMS = (
+    "the parties pass different metrics of their predictions; all must pass each `Auc`, `CIndex`, `ConfusionMatrix` and"
+    " `Calibration`, with the same name and settings"
+)
+_UNDEFINED = "a party's predictions have a NaN, or all held-out rows together have no pair that can be compared"
+_FEWER_ROWS = (
+    "a validation has the held-out rows of only {present} of the {parties} parties, so `pool_metrics` returns values"
+    " that can't be compared with those of all; early stopping and plateau rules may be misled"
+)
+_PARTLY_POOLED = (
+    "`{name}` is NaN or missing at {lacking} of {parties} parties, so `pool_metrics` returns its mean over the rows of"
+    " the others"
+)
+_HIDDEN = (
+    "it is NaN or missing at {lacking} of {parties} parties, and with masks, the sum of the others would show their"
+    " numbers of rows; for a ratio such as a recall, pool its numerator and its denominator"
+)
+
+
+@contextmanager
+def pool_within(party: Party, has_own_model: Callable[[], bool]) -> Iterator[None]:
+    """Let a party serve the calls of `pool_metrics` within this context.
+
+    Args:
+        has_own_model: Returns whether the script's model differs from the parties' common one.
+    """
+    before = _CURRENT.get()
+    _CURRENT.set((party, has_own_model))
+    try:
+        yield
+    finally:
+        _CURRENT.set(before)
+        _HAS_LEFT.set(party.own is not None)
+
+
+def pool_metrics(
+    values: Mapping[str, Any] | None = None,
+    /,
+    *,
+    samples: int,
+    minimize: str | None = None,
+    maximize: str | None = None,
+    **named: Any,
+) -> dict[str, float]:
+    """Return a validation's metrics over the held-out rows of all parties, in a loop with `samples=`.
+
+    Each party passes the means over its own held-out rows. The result is their mean, weighted by these rows. It is the
+    same for all parties, so early stopping and plateau rules decide alike. The call waits for the other parties'
+    validations, and prints this party's result beside the pooled one. With masks, the server reads only the sums.
+
+    A party that lacks a metric passes NaN, or leaves it out. That metric is then the mean over the other parties' rows.
+    With masks, a metric needs all parties. Whatever can't be pooled is returned as NaN, and a warning says why.
+
+    A federation's server records the result with the round whose model was validated, and keeps that model for
+    `quorate export --step`. It writes the best one to `best.safetensors`.
+
+    Args:
+        values: Means over rows, such as a loss or an accuracy, by name; likewise the keyword arguments. Take the root
+            of a mean square, or a ratio of two means, after this call. A value may also be an `Auc`, a `CIndex`, a
+            `ConfusionMatrix` or a `Calibration`, which is then computed from the rows of all parties together.
+        samples: The number of this party's held-out rows; 0 if it has none. The processes of one party divide these
+            rows among them, and each gives its own part.
+        minimize: The metric that is lowest for the best model. The default is "loss", if there is such a metric.
+        maximize: In its place, the metric that is highest.
+
+    Returns:
+        The pooled metrics of the weights that the model holds. Outside a federation or a process group, and with
+        Opacus, these are those of this party's rows.
+
+    Raises:
+        QuorateError: If a value is none of these, or the loop has no `samples=`.
+
+    Example:
+        >>> quorate.pool_metrics(loss=0.25, accuracy=0.9, samples=200, maximize="accuracy")
+        {'accuracy': 0.9, 'loss': 0.25}
+    """
+    given = {**(values or {}), **named}
+    _require_metrics(given)
+    goal = _read_goal(given, minimize, maximize)
+    if isinstance(samples, bool) or not isinstance(samples, Integral) or not 0 <= int(samples) < MOST_ROWS:
+        raise QuorateError(f"`samples` is the number of held-out rows, got {samples!r:.60}", "samples=len(held_out)")
+    predictions = {name: given[name] for name in sorted(given) if isinstance(given[name], Predictions)}
+    for name, each in predictions.items():
+        if len(each) != samples:
+            raise QuorateError(f"`{name}` has {len(each):,} rows, but `samples` is {samples:,}", f"samples={len(each)}")
+    counted = [each._name_rows(name) for name, each in predictions.items()]
+    forms = [each.form for each in counted]
+    if (words := count_words(forms, find_last_stage(forms))) > MOST_WORDS:
+        raise QuorateError(
+            f"these metrics need {words:,} counts, but one call has room for {MOST_WORDS:,}, or three C-indices",
+            "divide them among several calls of `pool_metrics`",
+        )
+    numbers = {name: _read_number(given[name]) for name in sorted(given.keys() - predictions.keys())}
+    means = _find_means(OwnMetrics(int(samples), numbers, goal, False, counted))
+    for name, each in predictions.items():
+        each._details = means[name].details
+    return {name: _get_value(means[name]) for name in sorted(means)}
+
+
+def _find_means(own: OwnMetrics) -> dict[str, Mean]:
+    """Return all parties' metrics if they can be pooled here, and otherwise this party's."""
+    alone = {name: Mean(value, own.rows, 1) for name, value in own.values.items()}
+    alone |= Binning(own.counted).run(lambda counts: counts, own.rows, 1)
+    current = _CURRENT.get()
+    if current is None:
+        if _HAS_LEFT.get() or dist.is_initialized() or under_torchrun():
+            text = "`quorate.pool_metrics` returns this party's own metrics outside `with quorate.distributed(...)`"
+            warn_in_script(text)
+        return alone
+    party, has_own_model = current
+    if party.own is None:
+        raise QuorateError(
+            "`quorate.pool_metrics` needs parties with their own data",
+            "give `samples=len(dataset)` to `quorate.distributed`; to record a number, use `quorate.log`",
+        )
+    if party.keeps_steps:
+        party.log(f"on this party's {own.rows:,} held-out rows, {_describe(alone)}")
+        party.warn("with Opacus, no metric leaves a party, so `pool_metrics` returns this party's own metrics")
+        return alone
+    return dict.fromkeys(alone, Mean(None, 0, 0)) | _pool(party, own._replace(is_of_own_model=has_own_model()), alone)
+
+
+def _require_metrics(given: Mapping[str, Any]) -> None:
+    if not 0 < len(given) <= MOST_VALUES:
+        raise QuorateError(
+            f"`quorate.pool_metrics` takes 1 to {MOST_VALUES} metrics, got {len(given)}",
+            "quorate.pool_metrics(loss=loss, samples=len(held_out))",
+        )
+    for name, value in given.items():
+        if not is_name(name):
+            raise QuorateError(
+                f"a metric can't have the name {name!r:.80}", f"1 to {LONGEST_NAME} printable characters"
+            )
+        if not isinstance(value, Predictions) and not is_number(value):
+            raise QuorateError(f"`{name}` must be one number, got {value!r:.60}", f"{name}=value.mean()")
+
+
+def _read_number(value: Any) -> float:
+    return float(value.item() if hasattr(value, "item") else value)
+
+
+def _get_value(mean: Mean) -> float:
+    return nan if mean.value is None else mean.value
+
+
+def _read_goal(own: Mapping[str, Any], minimize: str | None, maximize: str | None) -> tuple[str, bool] | None:
+    if minimize is not None and maximize is not None:
+        raise QuorateError("only one metric can choose the best model", "leave out `minimize` or `maximize`")
+    name = minimize if maximize is None else maximize
+    if name is None:
+        return ("loss", False) if "loss" in own else None
+    if name not in own:
+        raise QuorateError(
+            f"there is no metric {name!r:.80} to choose the best model", suggestion(str(name), list(own))
+        )
+    return name, maximize is not None
+
+
+def _pool(party: Party, own: OwnMetrics, alone: Mapping[str, Mean]) -> dict[str, Mean]:
+    pooled = party.sums.pool(own)
+    here = f"{_describe(alone)} on this party's {own.rows:,}"
+    if pooled.problem:
+        party.log(f"this validation has no pooled result; {here} held-out rows")
+        party.warn(f"`pool_metrics` returns NaN, since {pooled.problem}")
+        return {}
+    party.log(f"{pooled.note}: {describe_means(pooled.means, pooled.rows, pooled.parties)}; {here}")
+    if pooled.absent:
+        party.warn(_FEWER_ROWS.format(present=pooled.parties, parties=pooled.parties + pooled.absent))
+    counted = {each.form.name for each in own.counted}
+    for name, mean in pooled.means.items():
+        if name in counted and mean.value is None:
+            party.warn(f"`pool_metrics` returns NaN for `{name}`, since {_UNDEFINED}")
+        elif text := _describe_gap(name, mean, pooled):
+            party.warn(text)
+    return dict(pooled.means)
+
+
+def _describe_gap(name: str, mean: Mean, pooled: Pooled) -> str:
+    """Return the warning for a metric that lacks some of its validation's rows; "" if it has all."""
+    counts = {"lacking": max(1, pooled.parties - mean.parties), "parties": pooled.parties}
+    if mean.value is not None:
+        return "" if mean.rows == pooled.rows else _PARTLY_POOLED.format(name=name, **counts)
+    why = _HIDDEN.format(**counts)
+    if mean.is_infinite:
+        why = "it is infinite at a party"
+    elif not mean.parties:
+        why = "no party has a value for it"
+    return f"`pool_metrics` returns NaN for `{name}`, since {why}"
+
+
+def describe_means(means: Mapping[str, Mean], rows: int, parties: int) -> str:
+    """Return the words for the metrics of a validation, with the rows of each that lacks some."""
+    texts = []
+    for name, mean in means.items():
+        text = f"{name} not pooled" if mean.value is None else f"{name} {mean.value:.4g}"
+        if mean.value is not None and mean.rows != rows:
+            text += f" (only {mean.rows:,} rows of {_count_parties(mean.parties)})"
+        texts.append(text)
+    return f"{', '.join(texts)} on the {rows:,} held-out rows of {_count_parties(parties)}"
+
+
+def _count_parties(parties: int) -> str:
+    return "1 party" if parties == 1 else f"{parties} parties"
+
+
+def _describe(means: Mapping[str, Mean]) -> str:
+    return ", ".join(f"{name} {_get_value(mean):.4g}" for name, mean in means.items())

@@ -1,0 +1,159 @@
+"""Notices a script's own writes to weights, which count as progress, and so may be shortened or extrapolated."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.core.torch_internals import count_writes, sum_magnitudes_of_each
+from quorate.loops.script.sharding import get_local, is_sharded
+from quorate.loops.script_warnings import warn_in_script
+
+_STEPS_BETWEEN_READS = 64  # of a result on a GPU, for which the host must wait
+
+
+class _Comparison(NamedTuple):
+    """The parameters after a step and before the next one.
+
+    Args:
+        differ: Whether the sum of each has changed, on the model's device.
+    """
+
+    step: int
+    names: list[str]
+    differ: Tensor
+
+
+class Writes:
+    """Compares each parameter's sum after a step with that before the next, since `.data` counts no writes.
+
+    Args:
+        get_trained: Returns the parameters by name.
+    """
+
+    def __init__(self, get_trained: Callable[[], Mapping[str, Tensor]]) -> None:
+        self._get_trained = get_trained
+        self._stretch = 1.0
+        self._steps = 0
+        self.written: set[str] = set()
+        """The parameters whose values the script is known to change, or that it has written after its last step."""
+        self._sums: Tensor | None = None
+        self._entries: Tensor | None = None
+        self._reports_any_change = False  # or else only one that PyTorch has counted as a write
+        self._expects_swaps = False
+        self._has_counted_write = False
+        self._marked: Tensor | None = None
+        self._writes: dict[str, int] = {}
+        self._unread: list[_Comparison] = []
+        self._remembered = 0
+        self._has_warned = False
+
+    def _list_parts(self) -> list[Tensor]:
+        return [get_local(each) if is_sharded(each) else each for each in self._get_trained().values()]
+
+    @torch.no_grad()
+    def _copy_entries(self) -> Tensor:
+        """Return the first entry of each parameter, which shows most writes that keep its sum."""
+        tensors = self._list_parts()
+        entries = [each.as_strided((), ()) if each.numel() else each.new_zeros(()) for each in tensors]
+        return torch.stack([each.to(tensors[0].device) for each in entries]).nan_to_num()
+
+    @torch.no_grad()
+    def _compute_sums(self) -> Tensor:
+        tensors = self._list_parts()
+        # Magnitudes take a few launches, but hide a change of signs, so now and then a GPU sums the values, too.
+        if tensors[0].is_cuda and self._remembered % _STEPS_BETWEEN_READS != 1:
+            sums = sum_magnitudes_of_each(tensors)
+        else:  # where a sum is several times faster
+            sums = [each.sum(dtype=torch.promote_types(each.dtype, torch.float32)) for each in tensors]
+        if len({each.get_device() for each in sums}) > 1:
+            sums = [each.to(sums[0].device) for each in sums]
+        return torch.stack(sums).nan_to_num()
+
+    def note_update(self, stretch: float) -> None:
+        """Count an update, which was too long by a factor."""
+        self._steps += 1
+        self._stretch = stretch
+
+    def remember(self) -> None:
+        """Note the weights at the end of a step. The sums are taken only while a write could matter."""
+        self._sums = None
+        self._writes = {name: count_writes(each) for name, each in self._get_trained().items()}
+        self._reports_any_change = self._steps == 1 or (self._stretch != 1 and not self._has_warned)
+        if self._writes and (self._reports_any_change or (self._expects_swaps and not self._has_warned)):
+            self._remembered += 1
+            self._sums = self._compute_sums()
+            # On a GPU, an operator for each parameter would slow down scripts that never write.
+            self._entries = self._copy_entries() if self._sums.is_cpu or self._has_counted_write else None
+
+    def measure(self) -> list[Any]:
+        """Return numbers that change with the weights; they compare only until the end of the next step."""
+        return self._compute_sums().tolist() if self._get_trained() else []
+
+    def mark(self) -> None:
+        """Note the present weights for `are_unchanged`."""
+        self._marked = self._compute_sums() if self._get_trained() else None
+
+    def are_unchanged(self) -> bool:
+        """Return whether the weights are known to be those of `mark`."""
+        return self._marked is not None and torch.equal(self._compute_sums(), self._marked)
+
+    def forget(self) -> None:
+        """Accept any change until the end of the next step."""
+        self._sums = None
+        self._writes = {}
+
+    def compare(self, extrapolates: bool = False, is_last: bool = False) -> None:
+        """Warn once if the weights have changed since `remember`, and that change will not stay as it is."""
+        trained = self._get_trained()
+        is_counted = {name: count_writes(trained[name]) != before for name, before in self._writes.items()}
+        # Only the values tell a write from weights that were swapped in for a validation, and out again.
+        self._has_counted_write |= any(is_counted.values())
+        self._expects_swaps |= extrapolates or self._has_counted_write
+        for name in filter(is_counted.get, is_counted) if self._sums is None else ():
+            self._warn(name, self._steps, extrapolates)
+            if is_last:
+                self.written.add(name)
+        is_due = is_last or self._steps % _STEPS_BETWEEN_READS == 1
+        if self._sums is not None and (self._reports_any_change or any(is_counted.values())):
+            changes = self._find_changes([is_counted.get(name, False) for name in trained])
+            self._unread.append(_Comparison(self._steps, list(trained), changes))
+            is_due |= self._sums.is_cpu
+        self.forget()
+        if not is_due or not self._unread:
+            return
+        unread, self._unread = self._unread, []
+        differ = iter(torch.cat([each.differ for each in unread]).tolist())
+        for each in unread:
+            for name in each.names:
+                if next(differ):
+                    self.written.add(name)
+                    self._warn(name, each.step, extrapolates)
+
+    def _find_changes(self, is_counted: list[bool]) -> Tensor:
+        """Return whether each parameter has changed since `remember`, given whether PyTorch has counted a write."""
+        assert self._sums is not None
+        differ = self._compute_sums() != self._sums
+        if any(is_counted) and self._entries is not None:
+            differ |= self._copy_entries() != self._entries
+        if not self._reports_any_change:
+            differ &= torch.tensor(is_counted, device=differ.device)
+        return differ
+
+    def _warn(self, name: str, step: int, extrapolates: bool) -> None:
+        if self._has_warned or (self._stretch == 1 and not extrapolates):
+            return
+        self._has_warned = True
+        effect = 'the outer optimizer takes for progress and extrapolates; use "local_sgd"'
+        if not extrapolates:
+            effect = (
+                f"streaming takes for progress and scales to {1 / self._stretch:.0%};"
+                ' use "streaming_sgd" without `lookahead` and `adaptive_rate`'
+            )
+        warn_in_script(
+            f"`{name}` was changed outside the optimizer after step {step}, which {effect}, or, in a process group,"
+            " `load_state_dict` to continue from other weights"
+        )

@@ -1,0 +1,57 @@
+"""What a script with a clock learns from a trial of its optimizers, and what it is told of that."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch.optim import Optimizer
+
+from quorate.loops.parties.party import Party
+from quorate.loops.step.boost import RateFactors
+from quorate.programs.scaling.optimizers import find_direct_share, find_momentum
+from quorate.training.step_response import StepResponse
+
+_NO_GAIN = "`quorate.split_work` shortens nothing here, and every worker makes all steps"
+
+
+class GainTrials:
+    """The responses of a script's optimizers, by their numbers."""
+
+    def __init__(
+        self, optimizers: Sequence[Optimizer], responses: Sequence[StepResponse], max_gain: float | None = None
+    ) -> None:
+        self._max_gain = max_gain
+        self._names = [type(each).__name__ for each in optimizers]
+        self.responses = responses
+        self._direct_shares = [tuple(map(find_direct_share, each.newest_shares)) for each in responses]
+
+    def complete(self, number: int, factors: RateFactors) -> RateFactors:
+        """Return the factors of a step whose gain is measured, with what suits an optimizer."""
+        return factors._replace(direct_shares=self._direct_shares[number], keeps_betas=self.responses[number].warms_up)
+
+    def find_momentum(self, number: int) -> float:
+        """Return the share of an optimizer's step that the next one repeats, with the momentum that is added."""
+        return find_momentum(self.responses[number].momentum, self._direct_shares[number])
+
+    def explain_no_gain(self, otherwise: str = 'this program does not measure the gain; use "auto"') -> str:
+        """Return why the clock counts each step once; `otherwise` is the reason if it is no optimizer."""
+        for name, response in zip(self._names, self.responses, strict=True):
+            if response.obstacle:
+                return f"{_NO_GAIN}, since the optimizer `{name}` {response.obstacle}; use one such as AdamW"
+        return f"{_NO_GAIN}, since {otherwise}"
+
+    def tell_of_added_momentum(self, party: Party) -> None:
+        """Name the optimizers that get more momentum, and warn if these may be adversaries."""
+        pairs = zip(self._names, self._direct_shares, strict=True)
+        names = [f"`{name}`" for name, shares in pairs if min(shares, default=1.0) < 1]
+        if not names or self._max_gain == 1:
+            return
+        party.log(
+            f"`split_work` adds momentum to the steps of {', '.join(dict.fromkeys(names))}, to keep training stable at"
+            " a higher learning rate. That needs memory for two more copies of the trained weights"
+        )
+        if len(names) > 1:
+            party.warn(
+                "several optimizers get more momentum. If they work against each other, as in a GAN, the model may end"
+                " worse than one machine's; `max_gain=1` adds none, and makes all steps"
+            )

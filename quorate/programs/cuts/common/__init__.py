@@ -1,0 +1,1 @@
+"""Support code for `quorate.programs.cuts`, whose own files are its components."""

@@ -1,0 +1,29 @@
+"""Measures the agreement of the workers' encoded changes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from quorate.core.messages import Message
+from quorate.core.prng import StepContext
+from quorate.programs.local_steps.change_buckets import ChangeBucket
+from quorate.programs.scaling.measure import measure_samples
+
+
+def measure_agreement(
+    bucket: ChangeBucket, terms: Sequence[tuple[Message, float, StepContext]], is_unsigned: bool = False
+) -> Tensor:
+    """Return the result (2,) of `measure_samples` for a bucket.
+
+    Args:
+        terms: The workers' changes, each with its weight and the context of its encoding.
+        is_unsigned: Whether a change that is opposite to the first one agrees with it.
+    """
+    rows, stride = bucket.sample(terms)
+    rows = rows.cpu().double()
+    if is_unsigned:
+        rows = torch.where((rows @ rows[0] < 0)[:, None], -rows, rows)
+    return measure_samples(rows, [weight for _, weight, _ in terms], stride)

@@ -1,0 +1,1 @@
+"""Support code for `quorate.programs.schedules`, whose own files are its components."""

@@ -1,1 +1,0 @@
-"""Screens pooled counts, and hands rows to statistics; see `quorate.sites._disclosure`."""

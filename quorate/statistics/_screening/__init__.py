@@ -1,1 +1,0 @@
-"""The half of a screening that the server runs. Sites need not trust it; see `_disclosure.screening`."""

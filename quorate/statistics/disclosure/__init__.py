@@ -1,0 +1,1 @@
+"""Screens pooled counts, and hands rows to statistics; see `quorate.sites.disclosure`."""

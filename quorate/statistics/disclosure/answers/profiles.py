@@ -1,0 +1,168 @@
+"""The coarse description of one column at one site. Values that few people have don't appear in it."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from quorate.statistics.suppression import Mask
+from quorate.tasks.people.counting import count_people, count_people_by_cell
+from quorate.tasks.people.grouping import coarsen_values
+from quorate.tasks.records import Floats, Integers
+
+LEAST_PEOPLE = 20
+_GROUPS = 20
+_SAMPLE = 5000  # rows
+_MOST_CODES = 10
+
+
+class Profile(NamedTuple):
+    """A column's description; NaN for what does not apply, or has too few people.
+
+    Args:
+        people: The number of people with a value, rounded down to a power of two.
+        missing: The share of the rows without a value.
+        varying: The share of the values that differ from the most frequent one.
+        low: The first decile.
+        high: The ninth decile.
+        magnitude: The median logarithm of the absolute values, without zeros.
+        uncertainty: Its standard error.
+        lowest_code: The lowest frequent value, if a few values make up the column.
+        highest_code: The highest such value.
+        at_highest: The share of the higher one of two codes.
+        unit: A hash of the unit that the cells name.
+        sentinel: 1 if a frequent value is far from all others.
+        selective: 1 if values are missing much more often with one outcome.
+        leak: 1 if the column gives the outcome away.
+    """
+
+    people: float = math.nan
+    missing: float = math.nan
+    varying: float = math.nan
+    low: float = math.nan
+    high: float = math.nan
+    magnitude: float = math.nan
+    uncertainty: float = math.nan
+    lowest_code: float = math.nan
+    highest_code: float = math.nan
+    at_highest: float = math.nan
+    unit: float = math.nan
+    sentinel: float = math.nan
+    selective: float = math.nan
+    leak: float = math.nan
+
+
+class Profiler:
+    """Describes columns.
+
+    Args:
+        sizes: The sizes of groups by which values are coarsened, one after the other.
+        least: The number of people below which nothing is described.
+
+    Attributes:
+        support: The number of people behind each share, value and flag so far.
+    """
+
+    def __init__(self, sizes: Sequence[int], least: int) -> None:
+        self._sizes = sizes
+        self._size = max(sizes)
+        self._least = max(LEAST_PEOPLE, least, 2 * self._size)
+        self.support = list[int]()
+
+    def has_enough(self, people: Integers) -> bool:
+        """Return whether rows of these people (n,) may be described."""
+        return count_people(people) >= self._least
+
+    def is_common(self, people: Integers) -> bool:
+        """Return whether a finding about these people (n,) may be reported."""
+        count = count_people(people)
+        if count >= self._size:
+            self.support.append(count)
+        return count >= self._size
+
+    def estimate_shares(self, cells: Integers, people: Integers, size: int) -> Floats:
+        """Return the shares (size,) of cells (n,) in tenths; 0 for few people or none, and otherwise at least 0.01."""
+        if not self.has_enough(people):
+            return np.full(size, np.nan)
+        counts = count_people_by_cell(people, cells, size)
+        self.support += counts[counts >= self._size].tolist()
+        rows = np.bincount(cells, minlength=size) // self._sizes[0] * (counts >= self._size)
+        return np.where(rows > 0, (rows / max(rows.sum(), 1)).round(1).clip(0.01), 0.0)
+
+    def estimate_share(self, is_member: Mask, people: Integers) -> float:
+        """Return the share of some rows (n,); see `estimate_shares`."""
+        return float(self.estimate_shares(is_member.astype(np.int64), people, 2)[1])
+
+    def describe(self, values: Floats, people: Integers, is_number: bool) -> Profile:
+        """Return the profile of values (n,), without its flags."""
+        is_present = np.isfinite(values)
+        profile = Profile(missing=self.estimate_share(~is_present, people))
+        values = values[is_present]
+        people = people[is_present]
+        if not self.has_enough(people):
+            return profile
+        distinct, cells, rows = np.unique(values, return_inverse=True, return_counts=True)
+        varying = self.estimate_share(cells != rows.argmax(), people)
+        profile = profile._replace(people=_round_down(count_people(people)), varying=varying)
+        if not is_number:
+            return profile
+        is_code = count_people_by_cell(people, cells, len(distinct)) >= self._size
+        codes = distinct[is_code]
+        most = _MOST_CODES if profile.people >= 128 else 3  # among few people, the outer codes are rare by chance
+        if 2 <= len(codes) <= most and not self.is_common(people[~is_code[cells]]):
+            profile = profile._replace(lowest_code=codes[0], highest_code=codes[-1])
+            if len(codes) == 2:
+                profile = profile._replace(at_highest=self.estimate_share(values == codes[-1], people))
+        return self._add_scale(profile, values, people)
+
+    def _add_scale(self, profile: Profile, values: Floats, people: Integers) -> Profile:
+        sample = slice(None, None, 1 + len(values) // _SAMPLE)
+        if self.has_enough(people[sample]):
+            values = values[sample]
+            people = people[sample]
+        for size in self._sizes:
+            values = coarsen_values(values, people, max(size, count_people(people) // _GROUPS))
+        low, high = np.quantile(values, [0.1, 0.9], method="nearest")
+        self.support += [count_people(people[values == each]) for each in (low, high)]
+        profile = profile._replace(low=low, high=high)
+        is_counted = values != 0
+        if not self.has_enough(people[is_counted]):
+            return profile
+        lower, middle, upper = np.quantile(np.log(np.abs(values[is_counted])), [0.25, 0.5, 0.75], method="nearest")
+        uncertainty = (upper - lower) / math.sqrt(_round_down(count_people(people[is_counted])))
+        if self.estimate_share(np.isclose(np.abs(values), math.exp(middle))[is_counted], people[is_counted]) > 0.1:
+            uncertainty += 0.15 * (math.exp(middle) < 4.5)  # the median of small counts jumps, as from 1 to 2
+        return profile._replace(magnitude=round(middle, 2), uncertainty=round(uncertainty, 2))
+
+    def has_sentinel(self, values: Floats, people: Integers, is_time: bool) -> bool:
+        """Return whether a frequent number is far from nearly all others, as 0 or 999 for "not measured" is.
+
+        Of times, only nines count, since many rows may begin at 0, or end with the study.
+        """
+        is_present = np.isfinite(values)
+        distinct, rows = np.unique(values[is_present], return_counts=True)
+        frequent = distinct[rows >= self._size]
+        for value in {*frequent[:1], *frequent[-1:]}:
+            is_other = is_present & (values != value)
+            if not self.has_enough(people[is_other]):
+                continue
+            # A few extreme people must not decide.
+            others = np.sort(values[is_other])[self._size - 1 : -self._size + 1]
+            gap = max(others[0] - value, value - others[-1])
+            is_nines = re.fullmatch(r"-?9+(\.9+)?", f"{value:.10g}") is not None
+            if len(np.unique(others)) > _MOST_CODES:
+                spread = np.ptp(np.quantile(others, [0.25, 0.75]))
+                is_far = gap > (2 if value else 1) * spread or (value < 0 <= others[0] and (is_nines or value == -1))
+            else:
+                is_far = gap > np.ptp(others) > 0 and is_nines
+            if is_far and (is_nines or not is_time) and self.is_common(people[values == value]):
+                return True
+        return False
+
+
+def _round_down(count: int) -> float:
+    return 2.0 ** (count.bit_length() - 1)

@@ -1,1 +1,0 @@
-"""Counts people, and checks a table and its formula while they are read; see `quorate.sites._disclosure`."""

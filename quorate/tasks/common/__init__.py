@@ -1,0 +1,1 @@
+"""Support code for `quorate.tasks`, whose own files are its components."""

@@ -1,0 +1,1 @@
+"""Support code for `quorate.training.optimizers`, whose own files are its components."""
