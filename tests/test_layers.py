@@ -337,6 +337,34 @@ def test_folders_import_only_from_lower_layers():
     assert [(file, to) for file, own, to in imports_between_folders() if ORDER.index(to) > ORDER.index(own)] == []
 
 
+def imports_between_subfolders() -> dict[tuple[str, ...], set[tuple[str, ...]]]:
+    """Return, for each subfolder at any depth, the folders beside it from which its files import."""
+    folders = {Path(file).parent.parts for file in parse_package()}
+    needs = {folder: set() for folder in folders}
+    for file, tree in parse_package().items():
+        own = Path(file).parent.parts
+        for module in imported(tree):
+            top, *other = module.split(".")
+            for depth in range(2, len(own) + 1):
+                neighbour = tuple(other[:depth])
+                is_beside = neighbour[:-1] == own[: depth - 1] and neighbour != own[:depth]
+                if top == "quorate" and is_beside and neighbour in folders:
+                    needs[own[:depth]].add(neighbour)
+    return needs
+
+
+def test_the_subfolders_of_each_folder_are_layers():
+    needs = imports_between_subfolders()
+    assert ("runs", "recipe") in needs["runs", "engines"]
+    assert ("loops", "federation", "member") in needs["loops", "federation", "worker"]
+    TopologicalSorter(needs).prepare()  # raises an error that names a cycle
+
+
+def test_no_module_or_folder_has_a_leading_underscore():
+    parts = {part for file in parse_package() for part in Path(file).parts}
+    assert {part for part in parts if part.startswith("_")} == {"__init__.py", "__main__.py"}
+
+
 def test_applications_do_not_import_one_another():
     found = imports_between_folders()
     assert [(file, to) for file, own, to in found if own != to and {own, to} <= set(APPLICATIONS)] == []

@@ -138,9 +138,10 @@ def serve(
     require_installed()
     from quorate.network.identity.credentials import ServerIdentity
     from quorate.runs import run as runs
-    from quorate.runs import run_folder, workloads
+    from quorate.runs import run_folder
     from quorate.runs.federation import roles
     from quorate.runs.federation.operators import Ports
+    from quorate.runs.workload import show_progress
 
     hosts = check_allowed_hosts(allow_host, page, metrics)
     if recipe is not None and steps is not None:
@@ -176,7 +177,7 @@ def serve(
         )
     chosen = runs.load_recipe(recipe, seed, None)
     own, where = ServerIdentity.load(identity), out or run_folder.unused_folder_path(chosen.name)
-    with stoppable(), workloads.progress(chosen, is_interactive(), _log) as progress:
+    with stoppable(), show_progress(chosen, is_interactive(), _log) as progress:
         result = roles.serve(chosen, own, where, data, Ports(address, control), progress, _log)
         print_result(result, run_folder.read(where), as_json, details=details)
 
@@ -387,13 +388,14 @@ app.command(rich_help_panel=_PREDICT)(predict)
 def member(where: Path, number: int, private: Path, show: Annotated[bool, typer.Option("--show")] = False) -> None:
     """Run one client or the server of a local federated run; started by `quorate run --workers`."""
     from quorate.engines.processes.launcher import die_with_parent, report_error
-    from quorate.runs import run_folder, workloads
+    from quorate.runs import run_folder
     from quorate.runs.federation import local
+    from quorate.runs.workload import show_progress
 
     die_with_parent()
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
-        with workloads.progress(run_folder.read_run_recipe(where), show) as progress:
+        with show_progress(run_folder.read_run_recipe(where), show) as progress:
             local.run_local_process(where, number, private, progress)
     except QuorateError as error:
         report_error(number, error)

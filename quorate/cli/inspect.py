@@ -107,9 +107,10 @@ def check(
         return
     if recipe is None:
         raise RecipeError("no recipe is given", "quorate check first_run, or quorate check --gpus")
-    from quorate.runs import forecast, workloads
+    from quorate.runs import forecast
     from quorate.runs import run as runs
     from quorate.runs.recipe_summary import collective_name, essential_lines, summary
+    from quorate.runs.workload import workload_for_recipe
 
     chosen = runs.load_recipe(recipe, None, workers, cluster)
     notes = []
@@ -117,7 +118,7 @@ def check(
         from quorate.cli.proof_arguments import require_provable
 
         notes = require_provable(chosen, data)
-    workload = workloads.workload_for_recipe(chosen, chosen.workers)
+    workload = workload_for_recipe(chosen, chosen.workers)
     found = workload.details(chosen, data)
     lines = [*summary(chosen), *found.lines]
     checked = forecast.check_run(chosen, data)

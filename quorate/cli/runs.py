@@ -113,11 +113,12 @@ def run(
 ) -> None:
     """Run a recipe in the simulator, on processes of this machine, or on a cluster when started by torchrun."""
     from quorate.core.torchrun import _describe_unconnected_launch
-    from quorate.runs import engines, run_folder, workloads
+    from quorate.runs import engines, run_folder
     from quorate.runs import run as runs
     from quorate.runs.devices import suggest_gpu
     from quorate.runs.recipe.recipe import load
     from quorate.runs.resuming.repeated_command import has_begun
+    from quorate.runs.workload import show_progress, workload_for_recipe
 
     problem = _describe_unconnected_launch()
     if problem is not None:  # no error, since each process may have been given a run of its own
@@ -146,7 +147,7 @@ def run(
         engine = _name_default_engine(elastic, is_real=workers is not None or launched is not None)
     size = simulate if workers is None else workers
     loaded = load(recipe)
-    workloads.workload_for_recipe(loaded, loaded.workers).engine(loaded, engine)
+    workload_for_recipe(loaded, loaded.workers).engine(loaded, engine)
     chosen = runs.apply_overrides(loaded, seed, launched or size, cluster)
     asked = engines.create_engine(engine).with_options(minimum=minimum, respawn=respawn or None, host=host, hosts=hosts)
     if continues:
@@ -157,13 +158,13 @@ def run(
                 size = device = threads = None
             _resume(out, data, size, as_json, hosts, track, device, threads, details)
             return
-    workload = workloads.workload_for_recipe(chosen, chosen.workers)
+    workload = workload_for_recipe(chosen, chosen.workers)
     for line in workload._describe_start(chosen, is_simulated=asked.simulated):
         log(line)
     if hosts is None and asked.on_gpus:
         for hint in suggest_gpu(chosen, device):
             log(hint)
-    with workloads.progress(chosen, is_interactive() and asked.shows_progress) as progress:
+    with show_progress(chosen, is_interactive() and asked.shows_progress) as progress:
         result = runs.begin(
             chosen,
             asked,
@@ -285,8 +286,9 @@ def _resume(
     metrics: MetricsAddress = None,
     allow_host: AllowHost = None,
 ) -> None:
-    from quorate.runs import engines, run_folder, workloads
+    from quorate.runs import engines, run_folder
     from quorate.runs import run as runs
+    from quorate.runs.workload import show_progress
 
     if engines.launcher_world_size() is not None:
         if workers is not None or hosts is not None:
@@ -328,7 +330,7 @@ def _resume(
         return
     chosen = run_folder.read_run_recipe(run)
     show = is_interactive() and engine.shows_progress and not facts.get("here")
-    with workloads.progress(chosen, show) as progress:
+    with show_progress(chosen, show) as progress:
         result = runs.resume(
             run, data, progress, show=is_interactive(), size=workers, log=log, device=device, threads=threads
         )

@@ -79,13 +79,14 @@ def serve(
     """Run a federated recipe with everybody who joins, and print the command with which volunteers join."""
     require_installed()
     from quorate.runs import run as runs
-    from quorate.runs import run_folder, workloads
+    from quorate.runs import run_folder
+    from quorate.runs.workload import show_progress
     from quorate.volunteers import server
 
     held = _parse_hold_time(hold)
     chosen = runs.load_recipe(recipe, seed, None)
     where = out or run_folder.unused_folder_path(chosen.name)
-    with stoppable(), workloads.progress(chosen, is_interactive(), _log) as progress:
+    with stoppable(), show_progress(chosen, is_interactive(), _log) as progress:
         result = server.serve(
             chosen, where, data, host or (), port, share=share, hold=held, progress=progress, log=_log
         )

@@ -15,11 +15,12 @@ from typing import Any, Literal, NamedTuple, Protocol
 from quorate.core.errors import QuorateError
 from quorate.loops.loop import Loop
 from quorate.loops.script.distributed_checkpoints import BATCHES_KEY
+from quorate.loops.script.script_objects import find_length
 from quorate.loops.work.common_draws import draw_in_common
 from quorate.loops.work.contents import describe_item
 from quorate.loops.work.divider import Divider
 from quorate.loops.work.items import Items, PassItems, read_lap
-from quorate.loops.work.loaders import find_length, get_sampler, has_indices
+from quorate.loops.work.loaders import get_sampler, has_indices
 from quorate.loops.work.passes import Passes
 from quorate.loops.work.stops import INDEX, SHORTEST_PERIOD, STEPS, LoopSource, Stop
 from quorate.loops.work.turns import Pick, shift_picks

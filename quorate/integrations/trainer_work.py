@@ -18,8 +18,8 @@ from quorate.core.errors import QuorateError
 from quorate.core.library_versions import require_attributes, require_version
 from quorate.integrations.epochs import Epochs, Interval
 from quorate.loops.script.hooks import replace_attributes
+from quorate.loops.script.script_objects import find_length
 from quorate.loops.script_warnings import warn_in_script
-from quorate.loops.work.loaders import find_length
 from quorate.tasks.models.transformers_internals import LOAD_TRAINING_STATE, RUN_EPOCH, has_created_scheduler
 
 

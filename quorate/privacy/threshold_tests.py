@@ -24,6 +24,8 @@ Floats: TypeAlias = NDArray[np.float64]
 
 TOKEN_SIZE = 2
 """The number of field elements in a token, which has 52 bits. As many zeros before it let the server recognise it."""
+PROOF_SHAPE = (TOKEN_SIZE,)
+"""The shape of a proof that tests have passed."""
 
 _PRIME = 2**26 - 5  # two elements fit into a float64
 _ELEMENTS = 2 * TOKEN_SIZE

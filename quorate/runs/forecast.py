@@ -14,7 +14,6 @@ from quorate.core import limits, units
 from quorate.core.cluster import Cluster
 from quorate.core.errors import DataError, MissingFile, QuorateError, RecipeError
 from quorate.core.log import Problem
-from quorate.runs import workloads
 from quorate.runs.costs.energy import format_energy
 from quorate.runs.engines.simulator import Simulator, _resolve_epochs
 from quorate.runs.memory.estimates import MemoryForecast
@@ -26,6 +25,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.sizes import require_transformer
 from quorate.runs.rehearsal import find_missing_data, rehearse
 from quorate.runs.trace_sums import Forecast, NotForecast
+from quorate.runs.workload import workload_for_recipe
 from quorate.tasks.data import readable
 from quorate.tasks.data.damaged import DamagedSamples, format_skipped, skipped_facts
 from quorate.tasks.data.samples import WrongType
@@ -48,7 +48,7 @@ def forecast(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
     """
     recipe = _resolve_epochs(recipe, size, training)
     with _use_threads(recipe.simulator.threads):
-        return workloads.workload_for_recipe(recipe, size).forecast(recipe, size, training)
+        return workload_for_recipe(recipe, size).forecast(recipe, size, training)
 
 
 def forecast_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
@@ -63,7 +63,7 @@ def forecast_step(recipe: Recipe, size: int, training: PreparedTask) -> Forecast
         QuorateError: if the program can't run, or has no setting for its length.
     """
     with _use_threads(recipe.simulator.threads):
-        return workloads.workload_for_recipe(recipe, size).forecast_step(recipe, size, training)
+        return workload_for_recipe(recipe, size).forecast_step(recipe, size, training)
 
 
 class Checked(NamedTuple):
@@ -194,7 +194,7 @@ def _prepare(recipe: Recipe, training: PreparedTask, data: Path | None) -> tuple
 
 def _describe_costs(recipe: Recipe, training: PreparedTask, *, names_steps: bool) -> list[tuple[str, str]]:
     """Return (label, text) lines with the forecast of time and energy, and the workload's warnings."""
-    workload = workloads.workload_for_recipe(recipe, recipe.workers)
+    workload = workload_for_recipe(recipe, recipe.workers)
     found = forecast(recipe, recipe.workers, training)
     text = units.seconds(found.seconds)
     if names_steps:
@@ -219,7 +219,7 @@ def _explain_failed_forecast(prepared: PreparedRun, error: Exception) -> str:
         QuorateError: If the run would fail, too.
     """
     recipe = prepared.recipe
-    workloads.workload_for_recipe(recipe, recipe.workers).first_step(recipe, recipe.workers, prepared.training)
+    workload_for_recipe(recipe, recipe.workers).first_step(recipe, recipe.workers, prepared.training)
     if not isinstance(error, QuorateError):
         return describe_exception(error)
     if isinstance(error, TaskError) or isinstance(error.__cause__, TaskError):

@@ -24,7 +24,7 @@ from quorate.core.run_facts import is_simulated
 from quorate.engines.trace import Trace
 from quorate.exchange.collectives import _get_setting
 from quorate.exchange.exchange import Exchange
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
 from quorate.runs.early_stopping import TrainingEnded, describe_result, make_best_model
 from quorate.runs.initial_parameters import InitialParameters
 from quorate.runs.model.signature_file import save_signature
@@ -32,6 +32,7 @@ from quorate.runs.observers import attach_observers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress, RunRecorder
 from quorate.runs.special_parameters import note_unused_parameters
+from quorate.runs.workload import Workload, workload_for_recipe
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -389,6 +390,6 @@ class Records:
         return len(self.ranks) == self.run.size
 
     @property
-    def _workload(self) -> workloads.Workload:
+    def _workload(self) -> Workload:
         """Return the workload for the run's recipe and number of workers."""
-        return workloads.workload_for_recipe(self.run.recipe, self.run.size)
+        return workload_for_recipe(self.run.recipe, self.run.size)

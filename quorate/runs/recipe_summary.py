@@ -9,9 +9,9 @@ from quorate.core.cluster import find_missing_units
 from quorate.exchange.aggregators import aggregator_name, configured_f, is_robust
 from quorate.exchange.cost_model import describe_route
 from quorate.programs import Plan
-from quorate.runs import workloads
 from quorate.runs.recipe.labels import READERS
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.workload import workload_for_recipe
 from quorate.tasks.script import training_on_import
 
 _DETAILS = {
@@ -41,7 +41,7 @@ def essential_lines(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
 def summary(recipe: Recipe) -> list[tuple[str, str]]:
     """Return the (label, text) lines with which `quorate check` describes a recipe."""
     plan = recipe.plan(recipe.workers)
-    workload = workloads.workload_for_recipe(recipe, recipe.workers)
+    workload = workload_for_recipe(recipe, recipe.workers)
     members = "clients" if plan.federated else "workers"
     lines = [("program", _describe_program(recipe)), (members, str(recipe.workers))]
     lines += workload.describe_topic(recipe, "members")

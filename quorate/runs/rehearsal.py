@@ -9,11 +9,12 @@ from tempfile import TemporaryDirectory
 
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.core.settings import DiagnosisSettings, StudySettings
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
 from quorate.runs.engines.simulator import Simulator, _fit_to_cluster
 from quorate.runs.open_run import OpenRun
 from quorate.runs.preparation import PreparedRun
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.workload import workload_for_recipe
 from quorate.training.prepared import PreparedTask
 
 
@@ -44,7 +45,7 @@ def rehearse(prepared: PreparedRun) -> list[str]:
     recipe = _shorten(prepared.recipe)
     size = recipe.workers
     training = _fit_to_cluster(recipe, size, prepared.training)
-    problems = workloads.workload_for_recipe(recipe, size)._try_later_batches(recipe, training)
+    problems = workload_for_recipe(recipe, size)._try_later_batches(recipe, training)
     engine = Simulator()
     facts = prepared.facts | engine.facts(recipe, size, training, lambda text: None)
     facts[run_folder.WITHOUT_REPORT] = "it is a rehearsal"

@@ -9,7 +9,7 @@ from typing import Any
 from quorate.core.files import quote_path
 from quorate.core.metrics import _drop_class_metrics
 from quorate.core.run_facts import is_simulated
-from quorate.runs import workloads
+from quorate.runs.workload import workload_for_run
 
 MAX_LINES = 10
 """The number of lines of a brief result, besides warnings."""
@@ -18,7 +18,7 @@ MAX_LINES = 10
 def describe_in_full(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float | None) -> list[str]:
     """Return all lines of a run's result; see `quorate.runs.result.summary`."""
     where = Path(result["run"])
-    workload = workloads.workload_for_run(facts)
+    workload = workload_for_run(facts)
     costs = (result.get("costs") or {}).get("worker") or {}
     computing = (costs.get("computing_seconds") or 0.0) * costs.get("machines", 0)
     lines = [_describe_metrics(result, facts), _describe_costs(result, facts, seconds)]
@@ -50,7 +50,7 @@ def describe_briefly(result: Mapping[str, Any], facts: Mapping[str, Any], second
     opening += filter(None, (diagnosis, early_end))
     closing = [f"more:   quorate report {quote_path(where)} --details", _locate_report(where, facts)]
     room = MAX_LINES - len(opening) - len(closing)
-    specific = workloads.workload_for_run(facts)._summarize(where, facts, room)
+    specific = workload_for_run(facts)._summarize(where, facts, room)
     results = [line for line in specific if not _is_warning(line)]
     warnings = [line for line in specific if _is_warning(line)]
     return [*opening, *results[:room], *warnings, *_list_warnings(where, facts), *closing]

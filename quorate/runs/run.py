@@ -19,7 +19,7 @@ from quorate.core.registry import convert_value
 from quorate.core.settings import EarlyStoppingSettings
 from quorate.core.stop_signals import handle_signals
 from quorate.core.user_modules import track_imports
-from quorate.runs import engines, run_folder, workloads
+from quorate.runs import engines, run_folder
 from quorate.runs.devices import suggest_gpu, with_settings
 from quorate.runs.engines import Engine, Prepared
 from quorate.runs.finishing import FINISHING
@@ -29,6 +29,7 @@ from quorate.runs.recipe.recipe import Recipe, Seed, load
 from quorate.runs.recorder import Progress
 from quorate.runs.result import Run
 from quorate.runs.trackers.selection import Track, send_run, track_run, use_trackers, warn_if_untracked
+from quorate.runs.workload import workload_for_recipe
 from quorate.tasks import AnyData
 from quorate.training.prepared import PreparedTask
 
@@ -118,7 +119,7 @@ def begin(
 
 def _choose_engine(recipe: Recipe, asked: str | Engine, size: int) -> Engine:
     """Return the engine that was asked for, or the one that takes its place for the recipe's workload."""
-    workload = workloads.workload_for_recipe(recipe, size)
+    workload = workload_for_recipe(recipe, size)
     if isinstance(asked, str):
         return engines.create_engine(workload.engine(recipe, asked))
     fitting = workload.engine(recipe, asked.name)
@@ -331,7 +332,7 @@ def apply_overrides(recipe: Recipe, seed: int | None, workers: int | None, clust
         chosen = replace(chosen, seed=convert_value("--seed", Seed, seed))
     if workers is not None:
         chosen = chosen.with_workers(workers)
-    workloads.workload_for_recipe(chosen, chosen.workers).require_device(chosen)
+    workload_for_recipe(chosen, chosen.workers).require_device(chosen)
     if cluster is not None:
         from quorate.runs.recipe.cluster_file import load_cluster
 

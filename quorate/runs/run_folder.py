@@ -67,10 +67,10 @@ from quorate.core.run_facts import RunFacts
 from quorate.core.settings import RecordSettings, validate_settings
 from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
-from quorate.runs import workloads
 from quorate.runs.model.code_files import describe_code
 from quorate.runs.recipe.recipe import Recipe, parse, resolve, translate_old_keys
 from quorate.runs.trackers.selection import track_run
+from quorate.runs.workload import workload_for_recipe
 from quorate.tasks.data import Data, digest_stride, hash_tensors
 
 HOSTS_NOTE = "hosts.json"
@@ -203,7 +203,7 @@ def create(
                 "status": "running",
                 "error": None,
                 "result": None,
-                **workloads.workload_for_recipe(recipe, size).facts(recipe, size),
+                **workload_for_recipe(recipe, size).facts(recipe, size),
                 **({"hostile": list(byzantine)} if byzantine else {}),
                 **facts,
             },

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from quorate.core.torch_internals import get_backward_pass_id, get_dataset, get_index_sampler, tree_leaves
 from quorate.loops.losses.means import Mean, Shape
 from quorate.loops.script.hooks import Hook
+from quorate.loops.script.script_objects import find_length
 from quorate.loops.source.search import find_iterators
-from quorate.loops.work.loaders import find_length
 
 
 class _Source(Enum):

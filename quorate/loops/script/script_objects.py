@@ -27,6 +27,14 @@ def _to_list(name: str, given: Any, needed: Sequence[str]) -> list[Any] | None:
     return objects
 
 
+def find_length(iterable: Any) -> int | None:
+    """Return an iterable's length, if it has one."""
+    try:
+        return len(iterable)
+    except (TypeError, NotImplementedError):
+        return None
+
+
 def _list_nested_samplers(outer: Any) -> list[Any]:
     """Return a loader, sampler or generator, and all samplers within it."""
     found = [outer]

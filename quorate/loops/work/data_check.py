@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from quorate.core.errors import QuorateError
 from quorate.loops.script.same_data import is_split
+from quorate.loops.script.script_objects import find_length
 from quorate.loops.work.common_draws import draw_in_common, find_generators
 from quorate.loops.work.contents import (
     compute_digest,
@@ -31,7 +32,7 @@ from quorate.loops.work.contents import (
     find_changed_parts,
 )
 from quorate.loops.work.items import is_sequence, read_lap
-from quorate.loops.work.loaders import find_length, get_sampler, has_indices
+from quorate.loops.work.loaders import get_sampler, has_indices
 from quorate.loops.work.streams import Begun, begin_lap, can_be_read_again
 
 Gather = Callable[[Any], list[Any]]

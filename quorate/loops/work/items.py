@@ -18,11 +18,11 @@ from torch import Tensor
 from quorate.core.prng import Rand
 from quorate.loops.script.clock import Place
 from quorate.loops.script.same_data import is_split
-from quorate.loops.script.script_objects import _list_nested_samplers
+from quorate.loops.script.script_objects import _list_nested_samplers, find_length
 from quorate.loops.script.seeds import list_seeds
 from quorate.loops.work.common_draws import draw_in_common, find_generators
 from quorate.loops.work.in_order import PickedBatches, read_own_lap
-from quorate.loops.work.loaders import find_length, get_sampler, has_indices, load_in_order
+from quorate.loops.work.loaders import get_sampler, has_indices, load_in_order
 from quorate.loops.work.streams import Begun, Marks, Stream
 from quorate.loops.work.turns import Pick
 from quorate.programs.rounds.messages import Cursor

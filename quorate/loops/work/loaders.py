@@ -12,16 +12,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from quorate.core.torch_internals import forget_iterator
-from quorate.loops.script.script_objects import _list_nested_samplers
+from quorate.loops.script.script_objects import _list_nested_samplers, find_length
 from quorate.loops.work.common_draws import draw_in_common
-
-
-def find_length(iterable: Any) -> int | None:
-    """Return an iterable's length, if it has one."""
-    try:
-        return len(iterable)
-    except (TypeError, NotImplementedError):
-        return None
 
 
 def keeps_position(iterable: Any) -> bool:

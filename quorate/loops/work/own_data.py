@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader
 from quorate.core.errors import QuorateError
 from quorate.loops.parties.party import Party
 from quorate.loops.script.same_data import is_split
+from quorate.loops.script.script_objects import find_length
 from quorate.loops.source.statements import find_loop
 from quorate.loops.source.variables import list_consumers
-from quorate.loops.work.loaders import find_length
 from quorate.loops.work.stops import make_evaluator
 from quorate.loops.work.wrappers import find_first_count
 

@@ -19,7 +19,7 @@ from quorate.core.prng import Rand
 from quorate.core.torch_internals import get_parameter_table, list_inner_schedulers
 from quorate.loops.script.same_data import is_split
 from quorate.loops.script.schedulers import Schedulers, ends_after
-from quorate.loops.script.script_objects import ScriptObjects
+from quorate.loops.script.script_objects import ScriptObjects, find_length
 from quorate.loops.source.statements import find_loop
 from quorate.loops.source.variables import list_consumers, list_variables, read_names
 from quorate.loops.step.step import Step
@@ -29,7 +29,7 @@ from quorate.loops.work.data_check import Verdict, compare_data, require_no_over
 from quorate.loops.work.divider import Divider
 from quorate.loops.work.in_order import begin_own_pass, describe_own_order
 from quorate.loops.work.items import Counts, Items, PassItems, is_sequence
-from quorate.loops.work.loaders import find_length, has_indices, keeps_position
+from quorate.loops.work.loaders import has_indices, keeps_position
 from quorate.loops.work.own_data import OwnPasses, count_epochs
 from quorate.loops.work.own_schedules import Stretched, follow_own_loaders, has_length
 from quorate.loops.work.passes import Passes

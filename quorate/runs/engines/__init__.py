@@ -14,12 +14,13 @@ from quorate.core import registry
 from quorate.core.devices import resolve_device
 from quorate.core.errors import RecipeError, RunError, suggestion
 from quorate.core.files import quote_path
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
 from quorate.runs.devices import with_settings
 from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 from quorate.runs.validation import refuse_study
+from quorate.runs.workload import workload_for_recipe
 from quorate.training.prepared import PreparedTask
 
 
@@ -121,7 +122,7 @@ class Engine:
                 f"each real worker uses its own GPU, so --device must be cpu, cuda or auto; got `{device}`",
                 "--device cuda; the variable CUDA_VISIBLE_DEVICES selects among the GPUs",
             )
-        kind = workloads.workload_for_recipe(recipe, recipe.workers)
+        kind = workload_for_recipe(recipe, recipe.workers)
         if device in ("cuda", "auto") and not (kind.on_gpus and self.on_gpus):
             owner = f"`{recipe.tables['program']['name']}`" if self.on_gpus else f"{self.name} runs"
             limit = f"real workers of {owner} train on the CPU only"

@@ -13,10 +13,10 @@ from quorate.core import limits, units
 from quorate.core.cluster import values_by_machine
 from quorate.core.log import Problem
 from quorate.core.program_traits import get_traits
-from quorate.runs import workloads
 from quorate.runs.memory import estimates
 from quorate.runs.memory.estimates import Estimate, MemoryForecast
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.workload import workload_for_recipe
 from quorate.training.call_mode import find_tensors
 from quorate.training.metrics.evaluation import MOST_SAMPLES
 from quorate.training.model_size import count_weights
@@ -107,7 +107,7 @@ def warn_of_shortage(
         bound = _bound_memory(recipe, training, copies, copies + 1 if where == "one_machine" else 1)
         if bound <= min(limits.machine_memory(), measure_gpu(device) or bound):
             return []
-        found = workloads.workload_for_recipe(recipe, size).forecast_memory(recipe, size, training)
+        found = workload_for_recipe(recipe, size).forecast_memory(recipe, size, training)
         return [] if found is None else find_shortages(recipe, found, where, device)
     except Exception:  # of the user's data or recipe; the run raises it again, at its place
         return []

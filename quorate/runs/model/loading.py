@@ -18,11 +18,12 @@ from torch import Tensor, nn
 from quorate.core.errors import DataError, MissingFile, QuorateError, QuorateWarning, RunError
 from quorate.core.files import quote_path
 from quorate.core.settings import EarlyStoppingSettings
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
 from quorate.runs.model.code_files import warn_of_changed_code
 from quorate.runs.model.signature_file import NAME, read_signature
 from quorate.runs.recipe.builders import VALIDATION, VALIDATION_SHARE
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.workload import create_workload, workload_for_recipe, workload_for_run
 from quorate.tasks import Data, Task
 from quorate.tasks.common.signature import StoredModel, use_stored_model
 from quorate.tasks.data import SKIP
@@ -234,14 +235,12 @@ def _load(run: Path, facts: Mapping[str, Any], data: Path | None, client: int | 
         if client is not None:
             raise RunError(f"`{run}` has no clients, and no client {client}", "leave out --client")
         tensors = _read_safetensors(run / "parameters.safetensors")
-        task = workloads.create_workload(task.workload)._restore_task(run, recipe, task, tensors)
+        task = create_workload(task.workload)._restore_task(run, recipe, task, tensors)
         return Final(task.model().eval(), task, run, None)
     training = recipe.prepare(task, size)
     assert isinstance(training, Training)
     parameters = flat_parameters(run / "parameters.safetensors", training)
-    parameters = workloads.workload_for_recipe(recipe, size).trained_parameters(
-        run, recipe, training, parameters, client
-    )
+    parameters = workload_for_recipe(recipe, size).trained_parameters(run, recipe, training, parameters, client)
     training.gradient.adopt(parameters)
     module = training.gradient.objective.model
     held = _read_safetensors(run / "parameters.safetensors")
@@ -259,7 +258,7 @@ def _load_latest_model(
     run: Path, facts: Mapping[str, Any], data: Path | None, client: int | None, reads_data: bool
 ) -> Final:
     """Return the last model of a run that has not finished, if its server has stored one; see `load`."""
-    found = None if client is not None else workloads.workload_for_run(facts).latest_parameters(run)
+    found = None if client is not None else workload_for_run(facts).latest_parameters(run)
     if found is None:
         raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {quote_path(run)}")
     steps, parameters = found
@@ -267,7 +266,7 @@ def _load_latest_model(
     recipe, task = _load_task(run, facts, data, reads_data)
     training = recipe.prepare(task, int(facts["workers"]))
     assert isinstance(training, Training)
-    workload = workloads.workload_for_run(facts)
+    workload = workload_for_run(facts)
     training.gradient.adopt(workload.trained_parameters(run, recipe, training, parameters, None))
     return Final(training.gradient.objective.model.eval(), training.task, run, None)
 

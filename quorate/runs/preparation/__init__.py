@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.core.log import Problem
 from quorate.programs import require_trainable
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
 from quorate.runs.early_stopping import describe_selection
 from quorate.runs.loss_notes import describe_loss
 from quorate.runs.preparation.setting_checks import find_idle, refuse_unused, try_own_program
@@ -24,6 +24,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import AT_CLIENTS, Checked, Findings, run_self_check
 from quorate.runs.special_parameters import check_parameters
 from quorate.runs.validation import check_study
+from quorate.runs.workload import workload_for_recipe
 from quorate.tasks import Task
 from quorate.tasks.data import readable
 from quorate.training.prepared import PreparedTask
@@ -127,7 +128,7 @@ def prepare_run(
 
     decisions: dict[str, Any] = {}
     if isinstance(role, Launcher):
-        workload = workloads.workload_for_recipe(recipe, size)
+        workload = workload_for_recipe(recipe, size)
         recipe = recipe.with_task(training.task.settled)
         recipe, decisions = workload.resolve_open_settings(recipe, size, training, simulated=role.simulated)
 
@@ -211,7 +212,7 @@ def _try_codecs(recipe: Recipe, report: Report) -> None:
 def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: Role) -> None:
     """Refuse a recipe that does not fit the model or, as far as this process has them, the data."""
     if isinstance(role, Launcher):
-        workloads.workload_for_recipe(recipe, size).require_possible(recipe, training)
+        workload_for_recipe(recipe, size).require_possible(recipe, training)
     else:
         require_trainable(recipe.program, training)
     check_parameters(recipe, training)
@@ -268,7 +269,7 @@ def _report_notes(recipe: Recipe, size: int, training: PreparedTask, role: Role,
     if has_all_rows:
         for note in training.task.notes:
             report("data", note)
-    for note in workloads.workload_for_recipe(recipe, size).describe_expected_effects(recipe, training):
+    for note in workload_for_recipe(recipe, size).describe_expected_effects(recipe, training):
         report("effects", note)
     if has_all_rows and not recipe._evaluates_model:
         for note in describe_loss(recipe, training):

@@ -28,11 +28,11 @@ from typing import Any, NamedTuple
 from quorate.core import registry
 from quorate.core.trees import Tree
 from quorate.exchange.codecs.identity import Identity
-from quorate.runs import workloads
 from quorate.runs.open_run import build_run_exchange
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.schema import OF_LISTS, UNNAMED, component_arguments
 from quorate.runs.recorder import IntervalRecorder
+from quorate.runs.workload import workload_for_recipe
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 from quorate.training.trial_pass import isolate
@@ -109,7 +109,7 @@ def find_uncalled(recipe: Recipe, size: int, training: PreparedTask, tables: Col
         stack.callback(sys.setprofile, None)
         sys.setprofile(watcher.notice_call)
         try:
-            workloads.workload_for_recipe(recipe, size)._simulate(recipe, size, training, watcher)
+            workload_for_recipe(recipe, size)._simulate(recipe, size, training, watcher)
         except _TrialOver:
             return Uncalled(list(watcher.uncalled), most_steps)
         except Exception:  # the run reports the failure, with its rank and step

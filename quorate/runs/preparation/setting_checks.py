@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection
 
 from quorate.core.log import Problem
 from quorate.core.program_traits import get_traits
-from quorate.runs import workloads
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.run_parts import Consequence
 from quorate.runs.recipe.used_settings import UnusedSetting
+from quorate.runs.workload import workload_for_recipe
 from quorate.training.prepared import PreparedTask
 
 _MOST_FACTORS = 100_000  # of a schedule, that are computed before a run
@@ -42,7 +42,7 @@ def refuse_unused(recipe: Recipe, size: int, members_change: bool = False) -> No
 def find_idle(recipe: Recipe, size: int, training: PreparedTask) -> list[UnusedSetting]:
     """Return the settings that have no effect with this model, this number of ranks, and the other settings."""
     idle = {setting.name: setting for setting in recipe._find_unused_settings(size)}
-    reasons = workloads.workload_for_recipe(recipe, size)._explain_idle_settings(recipe, training)
+    reasons = workload_for_recipe(recipe, size)._explain_idle_settings(recipe, training)
     if "learning_rate" in recipe._changed_settings and _keeps_learning_rate(recipe, size):
         reasons = {**reasons, "learning_rate": "its factor is 1 until the run ends"}
     for name in recipe._changed_settings:

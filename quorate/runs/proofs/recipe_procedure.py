@@ -32,10 +32,10 @@ from quorate.proofs.claim import Claim, Job, differing_settings
 from quorate.proofs.procedure import data_root
 from quorate.proofs.state import REST, WEIGHTS, State, digest_of_state
 from quorate.proofs.store import read_tensors
-from quorate.runs import workloads
 from quorate.runs.engines.simulator import resolve_fault_schedule, restarts_on_member_change, simulate_recipe
 from quorate.runs.proofs.corrections import explain_correction
 from quorate.runs.recipe.recipe import Recipe
+from quorate.runs.workload import workload_for_recipe
 from quorate.tasks import Data, Task
 from quorate.tasks.data.test_share import fill_test_share
 from quorate.training.sync_periods import stateful
@@ -306,7 +306,7 @@ class RecipeProcedure:
     def model_at(self, state: State, rand: Rand) -> State:
         """Return the tensors of the trained model, named as in `parameters.safetensors`."""
         returned = self._simulate(rand, ReplayWindow(self._size, self.steps, self.steps, state, self.steps))
-        training, workload = self.training(rand), workloads.workload_for_recipe(self._recipe, self._size)
+        training, workload = self.training(rand), workload_for_recipe(self._recipe, self._size)
         if self._recipe.plan(self._size).divided:
             with TemporaryDirectory() as folder:
                 workload.save(Path(folder), range(self._size), returned, training, True)

@@ -17,9 +17,10 @@ from quorate.core.errors import RunError
 from quorate.core.run_facts import is_simulated
 from quorate.core.trees import Tree, branch, leaves
 from quorate.engines.trace import resize_trace_state
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.resuming.lost_checkpoints import lost_writers, missing_checkpoints_error
+from quorate.runs.workload import workload_for_recipe
 
 
 def resize(where: Path, size: int, one_process: bool | None = None) -> list[str]:
@@ -37,7 +38,7 @@ def resize(where: Path, size: int, one_process: bool | None = None) -> list[str]
     recipe = run_folder.read_run_recipe(where)
     facts = run_folder.read(where)
     one = is_simulated(facts) if one_process is None else one_process
-    return workloads.workload_for_recipe(recipe, int(facts["workers"])).resize_run(where, recipe, size, one)
+    return workload_for_recipe(recipe, int(facts["workers"])).resize_run(where, recipe, size, one)
 
 
 def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:

@@ -16,7 +16,7 @@ from quorate.runs.pipelines.whole_runs import forecast_pipeline_run
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.resuming.divided_resizing import resize_divided
 from quorate.runs.trace_sums import Forecast
-from quorate.runs.workloads import Details
+from quorate.runs.workload import Details
 from quorate.runs.workloads.replicated import Replicated
 from quorate.training.prepared import PreparedTask
 from quorate.training.splitting.divided_training import DividedTraining

@@ -18,7 +18,7 @@ from quorate.runs.federation.checks import description
 from quorate.runs.progress import Write, write_line
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
-from quorate.runs.workloads import Details
+from quorate.runs.workload import Details
 from quorate.runs.workloads.federated import Federated
 from quorate.statistics.evaluation.text import describe
 from quorate.statistics.regression.summary import describe_predictions

@@ -28,7 +28,7 @@ from quorate.runs.progress import Write, err_console, write_line
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast
-from quorate.runs.workloads import Details
+from quorate.runs.workload import Details
 from quorate.runs.workloads.replicated import Replicated
 from quorate.training.gradient import Batch
 from quorate.training.prepared import PreparedTask

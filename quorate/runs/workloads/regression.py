@@ -19,7 +19,7 @@ from quorate.runs.progress import Write, write_line
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
 from quorate.runs.validation.site_names import name_local_sites
-from quorate.runs.workloads import Details
+from quorate.runs.workload import Details
 from quorate.runs.workloads.federated import Federated
 from quorate.statistics import cohort
 from quorate.statistics.disclosure.screening.plan_tests import build_scope

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from quorate.programs import require_trainable
 from quorate.runs.early_stopping import require_selection
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.workloads import Workload
+from quorate.runs.workload import Workload
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 

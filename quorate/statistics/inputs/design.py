@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from quorate.core.errors import RecipeError, suggestion
 from quorate.statistics.advice import name_event, name_model_terms
 from quorate.statistics.inputs.formula_scales import estimate_product_scale, estimate_scale
+from quorate.statistics.inputs.models import Models
 from quorate.statistics.inputs.recoding import Recoding
 from quorate.tasks.formula.matrix import Matrix, Part
 from quorate.tasks.formula.terms import COMPARISONS, Atom, is_plain, name_term
@@ -140,6 +141,10 @@ class Design:
         if self._outcome is None:
             return target.center, target.scale
         return estimate_scale(self._outcome, dict.fromkeys(self._outcome.expression.columns, target))
+
+    def separates_sites(self, models: Models) -> bool:
+        """Return whether a site's part follows from the sums: by its own term, or by the model that lacks it."""
+        return self.settings.site_effects or models.left_out_sites > 0
 
     def _get_parts(self, column: int) -> tuple[Part, ...]:
         """Return the parts of a term of the kind "formula"; none for other terms."""

@@ -48,8 +48,8 @@ class _PerModelStatistic:
 
     @property
     def separates_sites(self) -> bool:
-        """Whether a site's part follows from the sums: by its own term, or by the model that lacks it."""
-        return self.design.settings.site_effects or self.models.left_out_sites > 0
+        """Whether a site's part follows from the sums."""
+        return self.design.separates_sites(self.models)
 
 
 @dataclass(frozen=True)

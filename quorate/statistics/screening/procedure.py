@@ -11,7 +11,7 @@ import numpy as np
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.settings import StudySettings
-from quorate.privacy.threshold_tests import decode_verdicts, join_proofs
+from quorate.privacy.threshold_tests import PROOF_SHAPE, decode_verdicts, join_proofs
 from quorate.statistics import Answers, Disclosure, Procedure, Query, cohort
 from quorate.statistics.advice import name_screened_terms
 from quorate.statistics.base import add_prefix
@@ -129,7 +129,7 @@ def screen(scope: Scope, min_cell: int, has_medians: bool = False) -> Procedure[
     remedies = Remedies(scope, recoding, has_old_sites)
     for _ in range(queries.MAX_ATTEMPTS - 1):  # one is left for the sizes
         stage = CELLS
-        verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, np.zeros(queries.PROOF_SHAPE))
+        verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, np.zeros(PROOF_SHAPE))
         if verdicts.has_passed and limits.has_rules:
             stage = COMBINATIONS
             verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, verdicts.proof)
@@ -201,7 +201,7 @@ def _test(
 def _find_large_cells(scope: Scope, limits: Disclosure, envelopes: Floats | None) -> Procedure[Mask]:
     """Return whether each cell is large, which the tests of cells tell under a higher `min_cell`."""
     recoding = Recoding.begin(scope.schema, replace(limits, min_cell=LARGE * limits.min_cell))
-    verdicts = yield from _test(scope, recoding, CELLS, envelopes, np.zeros(queries.PROOF_SHAPE))
+    verdicts = yield from _test(scope, recoding, CELLS, envelopes, np.zeros(PROOF_SHAPE))
     is_large = ~verdicts.failed["cells"]
     return is_large if verdicts.has_people is None else is_large & verdicts.has_people
 

@@ -8,11 +8,12 @@ import pytest
 from quorate.core.errors import QuorateError, RunError
 from quorate.privacy.homomorphic import bfv, helper_process, seal
 from quorate.privacy.homomorphic.helper_process import _connect as find_python
-from quorate.runs import engines, run_folder, workloads
+from quorate.runs import engines, run_folder
 from quorate.runs.federation import client, encryption_handshake, encryption_library
 from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import simulate
+from quorate.runs.workload import workload_for_recipe
 from tests.engines.federation_lab import RECIPE, create_identities, lab, run
 from tests.privacy.conftest import openfhe  # noqa: F401
 
@@ -55,7 +56,7 @@ def test_check_run_and_server_name_the_missing_package(tmp_path, monkeypatch, wi
     monkeypatch.setattr(helper_process, "_connect", lambda *others: find_python("no-such-python", 0))
     recipe = make_recipe(protocol)  # it can be read, as that of a stored run must
     for start in (
-        lambda: workloads.workload_for_recipe(recipe, 3).details(recipe, None),
+        lambda: workload_for_recipe(recipe, 3).details(recipe, None),
         lambda: simulate(recipe, 3, tmp_path / "simulated"),
         lambda: run(lambda: run_server(tmp_path / "served", recipe, None, "127.0.0.1:0")),
     ):

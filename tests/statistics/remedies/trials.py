@@ -15,8 +15,9 @@ import tomli_w
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
 from quorate.runs.run import resume
+from quorate.runs.workload import workload_for_run
 from quorate.statistics.results import Study, read_study
 from quorate.tasks.data_gate import gate
 from tests.conformance.studies.ways import list_tables, write_sites
@@ -149,7 +150,7 @@ class Trial:
         if refusal:
             return Result(refusal, None)
         facts = run_folder.read(where)
-        lines = workloads.workload_for_run(facts)._summarize(where, facts, 5)
+        lines = workload_for_run(facts)._summarize(where, facts, 5)
         study = read_study(where) or Study(sites={}, target="")  # a training with noise has none
         return Result("\n".join(each for each in lines if each.startswith("warning: ")), study)
 

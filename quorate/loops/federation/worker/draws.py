@@ -9,10 +9,9 @@ from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, Wei
 
 from quorate.core.prng import Rand
 from quorate.loops.script.generators import GENERATORS
-from quorate.loops.script.script_objects import _list_nested_samplers
+from quorate.loops.script.script_objects import _list_nested_samplers, find_length
 from quorate.loops.script.seeds import Seed, read_seed, write_seed
 from quorate.loops.source import search
-from quorate.loops.work.loaders import find_length
 from quorate.programs.rounds.messages import compute_crc
 
 _SHUFFLING = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)

@@ -15,13 +15,13 @@ import numpy as np
 
 from quorate.core.errors import Forbidden
 from quorate.privacy import threshold_tests
+from quorate.privacy.threshold_tests import PROOF_SHAPE
 from quorate.statistics import Arrays, Shapes, Site
 from quorate.statistics.cohort_layout import join_records
 from quorate.statistics.disclosure.answers import time_grid
 from quorate.statistics.disclosure.answers.support import Support
 from quorate.statistics.disclosure.answers.time_grid import CENSORED, ENTERED, KINDS, GridSearch, Periods
 from quorate.statistics.disclosure.answers.time_tree import build_tree, find_slots
-from quorate.statistics.disclosure.screening.queries import PROOF_SHAPE
 from quorate.statistics.inputs.recoding import RecodedSite
 from quorate.tasks.people.counting import Mask, count_people, number_cells
 from quorate.tasks.people.identities import get_people

@@ -33,7 +33,6 @@ RULES_OF_0_6, MAY_APPROVE, HAS_APPROVED = 1, 2, 3
 
 OFFER_BYTES = 128
 ENVELOPE_BYTES = 176
-PROOF_SHAPE = (threshold_tests.TOKEN_SIZE,)
 
 
 def has_sealed_tests(site: Site) -> bool:
@@ -158,7 +157,11 @@ class SealedTests(ScreeningQuery):
     def argument_shapes(self) -> Shapes:
         """The proof is that of the stage before."""
         recoding = (count_numbers(self.scope.schema),)
-        return {"recoding": recoding, "proof": PROOF_SHAPE, "envelopes": (self.scope.sites, ENVELOPE_BYTES)}
+        return {
+            "recoding": recoding,
+            "proof": threshold_tests.PROOF_SHAPE,
+            "envelopes": (self.scope.sites, ENVELOPE_BYTES),
+        }
 
     @property
     def own_shapes(self) -> Shapes:

@@ -15,7 +15,6 @@ from quorate.statistics.disclosure.screening.terms import TermCells
 from quorate.statistics.inputs.design import Design
 from quorate.statistics.inputs.models import Models
 from quorate.statistics.inputs.recoding import DECIMALS, RecodedSite, count_ends, count_levels
-from quorate.statistics.regression.site_sums import Moments
 from quorate.tasks.formula.matrix import Matrix
 from quorate.tasks.records import Integers, Records, Schema
 
@@ -97,7 +96,7 @@ class Scope:
     @property
     def separates_sites(self) -> bool:
         """Whether the server can derive one site's sums, even with secure aggregation."""
-        return self.design is not None and Moments(self.design, self.models).separates_sites
+        return self.design is not None and self.design.separates_sites(self.models)
 
     def select_complete(self, records: Records) -> Records:
         """Return the rows that have all values."""

@@ -10,6 +10,7 @@ from typing import Literal, TypeAlias
 import numpy as np
 
 from quorate.core.errors import Forbidden
+from quorate.privacy.threshold_tests import PROOF_SHAPE
 from quorate.statistics import Arrays, Contribution, Shapes, Site, Statistic
 from quorate.statistics.base import Wrapper
 from quorate.statistics.cohort_counts import CohortCells, CohortSums
@@ -96,7 +97,7 @@ class Screened(Unscreened):
 
     @property
     def argument_shapes(self) -> Shapes:
-        added = {f"{PREFIX}recoding": (count_numbers(self.scope.schema),), f"{PREFIX}proof": queries.PROOF_SHAPE}
+        added = {f"{PREFIX}recoding": (count_numbers(self.scope.schema),), f"{PREFIX}proof": PROOF_SHAPE}
         return {**self.statistic.argument_shapes, **added}
 
     def _recode(self, site: Site, arguments: Arrays) -> RecodedSite:
