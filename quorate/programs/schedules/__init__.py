@@ -7,7 +7,8 @@ the next one, and its rank computes nothing else meanwhile. Results are sent at 
 Actions of one kind take the micro-batches of a part in their order. So messages between two parts arrive in the order
 in which they are used, and all schedules sum gradients in the same order, to the same bits.
 
-`common.timeline` finds the time of a step from the actions. `common.checks.validate_schedule` refuses schedules that can't work.
+`common.timeline` finds the time of a step from the actions. `common.checks.validate_schedule` refuses schedules that
+can't work.
 """
 
 from __future__ import annotations
