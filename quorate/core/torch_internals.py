@@ -171,7 +171,7 @@ aten_to_copy = torch.ops.aten._to_copy
 aten_unsafe_view = torch.ops.aten._unsafe_view
 
 is_within_func_transform = torch._C._are_functorch_transforms_active
-get_calling_ddp = DistributedDataParallel._get_active_ddp_module
+get_calling_ddp: Callable[[], DistributedDataParallel | None] = DistributedDataParallel._get_active_ddp_module
 
 TWISTER_WORDS = 624
 _TWISTER_OFFSET = 24  # bytes before the words in `CPUGeneratorImplStateLegacy`, which stores each in 8 bytes
@@ -456,7 +456,7 @@ def has_loaded_batches(iterator: Any) -> bool:
     """Return whether an iterator, which may be half constructed, has begun a pass."""
     if "_num_yielded" in vars(iterator):
         return bool(iterator._num_yielded)
-    complete = iter(torch.utils.data.DataLoader(range(0), generator=torch.Generator()))  # type: ignore[arg-type,var-annotated]
+    complete = iter(torch.utils.data.DataLoader(range(0), generator=torch.Generator()))  # type: ignore[arg-type]
     require_attributes("torch", complete, "_num_yielded")
     return False
 

@@ -134,6 +134,9 @@ class ResidualBlock(nn.Module):
         return functional.relu(self.residual(x) + self.shortcut(x))
 
 
+Block = ResidualBlock  # as models that version 0.1 has pickled name it
+
+
 def _conv_and_norm(before: int, after: int, stride: int, by: Normalization) -> tuple[nn.Module, nn.Module]:
     """Return a 3 x 3 convolution from `before` to `after` channels, and its normalization layer."""
     return nn.Conv2d(before, after, 3, stride, padding=1, bias=False), _build_norm(after, by)

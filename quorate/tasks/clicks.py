@@ -63,6 +63,9 @@ class FactorizationMachine(nn.Module):
         return output + (v.sum(dim=-2).square() - v.square().sum(dim=-2)).sum(dim=-1) / 2
 
 
+FactorisationMachine = FactorizationMachine  # as models that version 0.1 has pickled name it
+
+
 @TaskProperties(
     sample="one row of the log, not a user",
     has_category_weights=True,

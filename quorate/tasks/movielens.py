@@ -49,6 +49,9 @@ class MatrixFactorization(nn.Module):
         return self.mean + biases.squeeze(-1) + fit
 
 
+Factors = MatrixFactorization  # as models that version 0.1 has pickled name it
+
+
 @TaskProperties(sample="one rating, not a user", has_category_weights=True)
 def movielens(
     *,

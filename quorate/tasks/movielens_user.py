@@ -40,6 +40,9 @@ class SingleUserFactorization(nn.Module):
         return self.mean + self.user_bias + bias + fit
 
 
+Taste = SingleUserFactorization  # as models that version 0.1 has pickled name it
+
+
 @TaskProperties(sample="one rating, not a user", has_category_weights=True)
 def movielens_user(
     *,

@@ -57,6 +57,8 @@ WEIGHT_DECAY = 5.0
 """The default L2 penalty on the loss summed over all rows, so that small tables are regularized more strongly."""
 _YEAR_200 = -646_479  # days since 1970
 
+_Scaled = Scaled  # as models that version 0.3 has pickled name it
+
 
 @TaskProperties(sample="one row of the table", reads_table=True, model_settings={"hidden": "mlp", "init_gain": "mlp"})
 def table(
@@ -331,7 +333,7 @@ def _add_plan(roles: Roles, table: Mapping[str, Any] | None, subgroup: Mapping[s
     if table is None or roles._formula is None:
         raise RecipeError("`subgroup` and `plan` are for a regression with a [plan]", "select people with `rows`")
     if began_before_0_6():  # a server can claim this, and the site would read other rows
-        raise RecipeError("a study of a plan can't read its table as an earlier release did", "upgrade all sites")
+        raise RecipeError("a study of a plan can't read its table as an earlier release did", "begin a new run")
     plan = read_plan(table)
     design = plan.formulas[plan.find_outcome(roles._formula, roles.time, roles.entry)]
     return replace(roles, _planned=PlannedStudy(plan, design, plan.find_subgroup(subgroup)))

@@ -79,7 +79,9 @@ def render_svg(axes: Axes, title: str, description: str) -> Markup:
         text.set_text(_clean(text.get_text()))
     file = StringIO()
     no_metadata = dict.fromkeys(("Creator", "Date", "Format", "Type"))
-    axes.get_figure(root=True).savefig(file, format="svg", bbox_inches="tight", metadata=no_metadata)
+    figure = axes.get_figure(root=True)
+    assert figure is not None
+    figure.savefig(file, format="svg", bbox_inches="tight", metadata=no_metadata)
     document = minidom.parseString(file.getvalue())
     (root,) = document.getElementsByTagName("svg")
     suffix = hashlib.sha256(file.getvalue().encode()).hexdigest()[:8]

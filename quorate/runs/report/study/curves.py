@@ -159,7 +159,8 @@ def _draw_curves(curves: Sequence[SurvivalCurve], times: Sequence[float], end: f
         axes.set(xlabel=textwrap.shorten(time, 80, placeholder="..."), ylabel="Percentage without the event")
         axes.yaxis.set_major_formatter(ticker.PercentFormatter(1))
         axes.grid(axis="y")
-        pixels = transforms.ScaledTranslation(0, 0, axes.transAxes)  # from the lower left corner of the axes
+        # Offsets in pixels from the lower left corner of the axes. Any transform works, although the stub names fewer.
+        pixels = transforms.ScaledTranslation(0, 0, axes.transAxes)  # type: ignore[arg-type]
         y = -58
         axes.text(-50, y, "Number at risk", weight="bold", transform=pixels)
         for curve, colour, dashes in zip(curves, COLOURS, _DASHES, strict=False):
