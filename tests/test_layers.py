@@ -431,7 +431,7 @@ def test_the_top_of_the_package_is_small():
 FEATURES = (
     *("attacks", "federated", "privacy", "proofs", "network", "analyses", "sites", "volunteers"),
     *("serving.endpoint", "serving.generation", "serving.language", "serving.placement", "serving.private"),
-    "serving.tiers",
+    *("serving.start", "serving.tasks", "serving.tiers"),
     *("programs.cuts", "programs.private_prediction", "programs.schedules"),
     *("tasks.embeddings", "tasks.language", "tasks.vertical", "tasks.vision"),
     *(
@@ -487,13 +487,9 @@ def test_general_code_imports_no_feature():
 
 def test_serving_and_placing_name_no_task():
     """A file in `serving/tasks/` does, which is found by its name."""
-    general = [
-        file
-        for file in parse_package()
-        if file.startswith(("cli/serve.py", "cli/place.py", "serving/endpoint/", "serving/placement/"))
-    ]
+    general = ("cli/serve.py", "cli/place.py", "serving/start.py", "serving/endpoint/", "serving/placement/")
     known = ("quorate.serving.generation", "quorate.serving.language", "quorate.tasks.language")
-    found = offenders(tuple(general), known)
+    found = offenders((*general, "serving/tasks/"), known)
     assert {file for file, _ in found} == {"serving/tasks/language_model.py"}
 
 

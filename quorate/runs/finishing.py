@@ -17,9 +17,10 @@ from quorate.runs.validation import has_study
 def _conduct_study(run: OpenRun) -> None:
     """Carry out the recipe's [study], unless a federation's server has done so with its clients."""
     if has_study(run.recipe) and not run.recipe.plan(run.size).federated:
-        from quorate.runs.worker_study import conduct_study
+        from quorate.runs.engines.simulator import simulate_recipe
+        from quorate.runs.validation.workers import conduct_study
 
-        conduct_study(run)
+        conduct_study(run, simulate_recipe)
 
 
 def _diagnose(

@@ -86,7 +86,7 @@ def test_the_loop_gets_the_length_and_the_schedulers_that_lightning_does_not_cal
     assert distributed.arguments.get("scheduler") == schedulers
     assert distributed.loop.is_adapted == ("federation" in settings)
     assert DDPStrategy.setup_environment.called
-    work = integration._lightning_work
+    work = integration.lightning_work
     for each in (work.keep_training_loader_whole, work.require_splittable, work.follow_clock):
         assert each.called == follows_clock
 
@@ -95,7 +95,7 @@ def test_a_module_without_optimizers_has_no_clock(distributed):
     trainer = make_trainer(SPLIT)
     trainer.strategy.optimizers = []
     start_and_end(trainer)
-    assert not integration._lightning_work.follow_clock.called
+    assert not integration.lightning_work.follow_clock.called
 
 
 def test_split_work_must_be_a_bool():

@@ -154,7 +154,10 @@ def test_the_volunteers_of_earlier_versions_keep_their_places_and_credits(folder
     for each in stored["volunteers"]:
         del each["registrations"], each["revoked"]
     (folder / register.FILE).write_text(json.dumps(stored))
-    assert "predecessors" not in (folder / client_registry.FILE).read_text()
+    registry = json.loads((folder / client_registry.FILE).read_text())
+    for each in registry["clients"]:
+        assert each.pop("predecessors") == 0
+    (folder / client_registry.FILE).write_text(json.dumps(registry))
     places.contributed[0] = places.contributed[1] = 7.0
     again = Enroller(folder, 2, places)
     places.away = [0]

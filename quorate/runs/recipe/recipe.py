@@ -301,9 +301,7 @@ def check(recipe: Recipe) -> None:
     if not plan.collective:
         builders.require_collective_communication(recipe.exchange, recipe.tables["program"]["name"])
     if recipe.study != StudySettings():
-        from quorate.runs.recipe.study_settings import check_settings
-
-        check_settings(recipe)
+        registry.load_component(builders.TABLES, "check_study")(recipe)
 
 
 def _try_components(recipe: Recipe) -> None:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from quorate.runs.recipe.definition import Recipe
 
+MAX_SITES = 50
+"""The largest number of sites that are left out in turn, or get their own metrics."""
+
 
 def is_trained(recipe: Recipe) -> bool:
     """Return whether a recipe's program takes gradient steps; `regression` carries out its [study] by itself."""

@@ -14,11 +14,10 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
 from quorate.federated.folds import Fold, FoldRows, list_designs
 from quorate.federated.statistics.records import find_schema
-from quorate.runs.recipe.owners import MAX_SITES, count_owners, count_workers, divide_by_owner, remove_fold
 from quorate.runs.recipe.recipe import Recipe, check
-from quorate.runs.recipe.study_requests import trains_folds
-from quorate.runs.recipe.study_settings import check_settings
-from quorate.runs.recipe.study_settings import find_lack_of_sites as find_lack_of_sites
+from quorate.runs.recipe.study_requests import MAX_SITES, trains_folds
+from quorate.runs.recipe.tables.check_study import check_study
+from quorate.runs.validation.owners import count_owners, count_workers, divide_by_owner, remove_fold
 from quorate.tasks.data import CompactData, Data
 from quorate.tasks.data.samples import Samples
 from quorate.tasks.data.token_rows import TokenRows
@@ -34,7 +33,7 @@ def check_data(recipe: Recipe, training: PreparedTask, has_all_rows: bool) -> No
     Raises:
         RecipeError: With what to write.
     """
-    check_settings(recipe)  # the number of workers may have changed
+    check_study(recipe)  # the number of workers may have changed
     data = training.task.train
     has_samples = data.absent or type(data) in (Data, Samples, CompactData, TokenRows)
     if not isinstance(training, Training) or not has_samples or (schema := find_schema(training)) is None:

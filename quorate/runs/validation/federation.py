@@ -17,7 +17,7 @@ from quorate.federated.round_settings import least_samples
 from quorate.federated.validation.fold_server import FoldServer
 from quorate.runs.open_run import OpenRun, build_program
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.validation.checks import find_lack_of_sites
+from quorate.runs.recipe.tables.check_study import find_lack_of_sites
 from quorate.runs.validation.fold_files import ABSENT, PARAMETERS, FoldFiles
 from quorate.statistics import Procedure
 from quorate.statistics.results import Validation

@@ -175,7 +175,7 @@ def test_revoked_and_replaced_clients_get_no_certificate(folder):
     provisioning.revoke(folder, "south")
     with pytest.raises(AccessDenied, match=r"`south` .* is revoked"):
         provisioning.renew_client(folder, south.cert, request)
-    assert "former" not in json.loads((folder / client_registry.FILE).read_text())["clients"][0]
+    assert json.loads((folder / client_registry.FILE).read_text())["clients"][0]["former"] is None
 
 
 def test_a_certificate_ends_no_later_than_its_authority(folder, monkeypatch):

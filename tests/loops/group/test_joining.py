@@ -10,13 +10,13 @@ SCRIPT = """
 import itertools, os, time
 import torch
 import quorate
-from quorate.loops.group import _joining
+from quorate.loops.group import joining
 
 torch.distributed.init_process_group("gloo")
 model = torch.nn.Linear(64, 64)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 for attempt in range(2):
-    _joining._VISITS = itertools.count()
+    joining._VISITS = itertools.count()
     time.sleep(0.5 * int(os.environ["RANK"]))
     with quorate.distributed(model, optimizer, "streaming_sgd", scatter=True, codec="int4", timeout=30):
         for step in range(20):

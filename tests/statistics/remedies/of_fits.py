@@ -103,8 +103,8 @@ def _list_of_categories():
 
     named = regress("result ~ age", rows=ROWS.assign(result=np.where(ROWS.sick, "alpha", "beta")))
     goal = estimates(formula="sick ~ age")
-    yield Remedy("_events: Name", named, named.change(task={"event": "alpha"}), goal, "`event` in [task]")
-    yield Remedy("_events: Name", named.plan(), named.plan(events={"result": "alpha"}), goal, "`events` in [plan]")
+    yield Remedy("events: Name", named, named.change(task={"event": "alpha"}), goal, "`event` in [task]")
+    yield Remedy("events: Name", named.plan(), named.plan(events={"result": "alpha"}), goal, "`events` in [plan]")
 
 
 def _list_of_checks():

@@ -18,7 +18,7 @@ def list_remedies():
 
 
 def _list_of_tables():
-    source = "_omissions: `min_cell = 1`"
+    source = "omissions: `min_cell = 1`"
     scarce = overwrite(ROWS, (ROWS.site == 2) & (ROWS.ward == "c") & (ROWS.index > 20), ward="a")
     cells = regress("cost ~ age + ward", rows=scarce)
     goal = has_counts("ward")
@@ -42,8 +42,8 @@ def _list_of_tables():
     yield Remedy(source, curves, curves.change(study=OPEN), has_curve(), "survival curves")
 
     small = regress("cost ~ age + sex", rows=ROWS[(ROWS.site < 2) | (ROWS.index < 21)], study=OPEN)
-    yield Remedy("_omissions: more of its people", small, small.change(rows=ROWS), has_counts("sex"))
-    yield Remedy("_omissions: leave that site out", small, small.change(rows=ROWS[ROWS.site < 2]), has_counts("sex"))
+    yield Remedy("omissions: more of its people", small, small.change(rows=ROWS), has_counts("sex"))
+    yield Remedy("omissions: leave that site out", small, small.change(rows=ROWS[ROWS.site < 2]), has_counts("sex"))
 
     unlisted = regress("cost ~ age + ward", task={"categories": {"ward": ["a", "b"]}})
     listed = unlisted.change(task={"categories": {"ward": ["a", "b", "c"]}})
@@ -82,13 +82,13 @@ def _list_of_curves():
     late = overwrite(late, [0], days=1.04, sick=1).assign(start=np.where(ROWS.index < 3, 0.0, 1.03))
     entering = regress("Surv(start, days, sick) ~ age", rows=late, study={"times": [100], **OPEN})
     later = entering.change(task={"rows": {"start": {"above": 0}}})
-    yield Remedy("_late_entry: the earliest times", entering, later, has_curve())
+    yield Remedy("late_entry: the earliest times", entering, later, has_curve())
 
     ruled = COX.change(rules={}, rows=ROWS[:90], study={"times": [50]})
     sparse = ruled.change(study={"times": [77.7]})
-    yield Remedy("_grid_curves: Try {} as", sparse, _try_times, has_curve(), "`times` in [study]")
+    yield Remedy("grid_curves: Try {} as", sparse, _try_times, has_curve(), "`times` in [study]")
     yield Remedy(
-        "_grid_curves: Try {} as",
+        "grid_curves: Try {} as",
         COX.change(rules={}, rows=ROWS[:90]).plan(times=[77.7]),
         _try_times,
         has_curve(),
@@ -97,11 +97,11 @@ def _list_of_curves():
     rooms = ROWS.assign(room=[f"r{each // 3 % 6}" for each in range(len(ROWS))])
     small_groups = COX.change(rules={}, rows=rooms, study={"curves_by": "room"})
     larger = small_groups.change(study={"curves_by": "sex"})
-    yield Remedy("_grid_curves: fewer and larger groups", small_groups, larger, _has_long_curves)
+    yield Remedy("grid_curves: fewer and larger groups", small_groups, larger, _has_long_curves)
     more = MANY_ROWS.assign(room=[f"r{each // 3 % 6}" for each in range(len(MANY_ROWS))])
-    yield Remedy("_grid_curves: Include more people", small_groups, small_groups.change(rows=more), _has_long_curves)
+    yield Remedy("grid_curves: Include more people", small_groups, small_groups.change(rows=more), _has_long_curves)
     unmasked = UNMASKED.change(study={"curves_by": "sex"})
-    yield Remedy("_grid_curves: `secure_aggregation = true`", unmasked, _mask(unmasked), _has_long_curves)
+    yield Remedy("grid_curves: `secure_aggregation = true`", unmasked, _mask(unmasked), _has_long_curves)
 
 
 UNMASKED = COX.change(rules={"secure_aggregation": False, "site_sums": True}, privacy={"secure_aggregation": False})
@@ -136,7 +136,7 @@ def _set_risks(trial, time):
 
 
 def _list_of_risks():
-    source = "_absolute_risk: Change"
+    source = "absolute_risk: Change"
     for time in (500, 0.5):
         yield Remedy(source, _set_risks(COX, time), _set_risks(COX, 50), has_risks, "`risk_at` in [study]")
     planned = COX.plan()
@@ -144,9 +144,9 @@ def _list_of_risks():
     ruled = COX.change(rules={}, rows=ROWS[:120])
     yield Remedy(source, _set_risks(ruled, 500), _set_risks(ruled, 30), has_risks, "too few people at risk")
     for trial in (ruled, ruled.plan()):
-        yield Remedy("_absolute_risk: Try", _set_risks(trial, 24), _try_times, has_risks)
+        yield Remedy("absolute_risk: Try", _set_risks(trial, 24), _try_times, has_risks)
     unmasked = _set_risks(UNMASKED, 55)
-    yield Remedy("_absolute_risk: `secure_aggregation = true`", unmasked, _mask(unmasked), has_risks)
+    yield Remedy("absolute_risk: `secure_aggregation = true`", unmasked, _mask(unmasked), has_risks)
     few = _set_risks(COX.change(rules={}, rows=ROWS[:90].assign(sick=(ROWS.index[:90] % 11 == 0).astype(int))), 50)
     few = few.change(task={"categories": {"sick": ["0", "1"]}})
-    yield Remedy("_absolute_risk: Include more people", few, few.change(rows=MANY_ROWS), has_risks)
+    yield Remedy("absolute_risk: Include more people", few, few.change(rows=MANY_ROWS), has_risks)

@@ -105,7 +105,7 @@ def _list_of_sizes():
 
 
 def _list_of_study():
-    yield refuse("_details: leave it out", LOGISTIC, study={"risk_at": [50]})
+    yield refuse("details: leave it out", LOGISTIC, study={"risk_at": [50]})
     yield refuse("catalog: `units`", regress("cost ~ sex"), has_terms("sex[m]"), study={"units": {"age": "year"}})
 
     curves = LOGISTIC.change(study={"times": [50]})
@@ -120,7 +120,7 @@ def _list_of_study():
     rooms = ROWS.assign(room=[f"r{each // 3 % 12}" for each in range(len(ROWS))])
     by_room = LINEAR.change(rows=rooms, study={"describe_by": "room"})
     main_ones = by_room.change(task={"categories": {"room": ["r0", "r1"]}})
-    yield Remedy("_cohort_groups: list the main ones", by_room, main_ones, _has_table_by_group, "[task.categories]")
+    yield Remedy("cohort_groups: list the main ones", by_room, main_ones, _has_table_by_group, "[task.categories]")
 
     rates = RATES.change(task={"time": None}).fit("Surv(days, sick) ~ age").plan()
     goal = estimates(formula="sick ~ age + offset(log(days))")

@@ -47,7 +47,7 @@ def _list_of_old_sites():
     medians = ruled.change(study={"medians": True})
     yield Remedy("notes: run the study again", medians.change(fault=_imitate_rules_of_0_6), medians, _has_exact_medians)
     planned = ruled.plan()
-    yield Remedy("_grouped_rows: run it again", ruled.change(fault=_imitate_rules_of_0_6), planned, _has_exact_error)
+    yield Remedy("grouped_rows: run it again", ruled.change(fault=_imitate_rules_of_0_6), planned, _has_exact_error)
     far = ruled.change(rows=overwrite(ROWS, [0], age=130), program={"robust": True})
     goal = estimates(is_robust=True)
     old = far.change(fault=_imitate_rules_of_0_6)

@@ -12,8 +12,8 @@ MODULES = (of_settings, of_fits, of_results, of_screening, of_sites, of_training
 REMEDIES = [each for module in MODULES for each in module.list_remedies()]
 OF_WHOLE_STUDIES = (
     "checks/",
-    "_grouped_rows:",
-    "_omissions: `min_cell",
+    "grouped_rows:",
+    "omissions: `min_cell",
     "fit: lower",
     "notes: Choose fewer",
     "notes: Include more",

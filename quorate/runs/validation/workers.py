@@ -5,7 +5,7 @@ Whatever engine has trained the run's model, the folds are simulated on the CPU 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -22,13 +22,12 @@ from quorate.federated.fold_evaluation import build_fold_statistics
 from quorate.federated.folds import Fold, FoldRows, list_designs
 from quorate.federated.statistics.records import build_site, find_schema
 from quorate.runs.early_stopping import TrainingEnded
-from quorate.runs.engines.simulator import simulate_recipe
 from quorate.runs.open_run import OpenRun, build_run_exchange
-from quorate.runs.recipe.owners import count_owners, count_workers, divide_by_owner, remove_fold
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.returned_model import model_at_step
 from quorate.runs.validation import add_task_warnings
 from quorate.runs.validation.fold_files import PARAMETERS, FoldFiles
+from quorate.runs.validation.owners import count_owners, count_workers, divide_by_owner, remove_fold
 from quorate.runs.validation.site_names import name_owners
 from quorate.statistics import Disclosure, Site, run_locally
 from quorate.statistics.evaluation.alignment import align_with_cohort
@@ -37,8 +36,11 @@ from quorate.tasks import Task
 from quorate.tasks.records import Schema
 from quorate.training.training import Training
 
+Simulate = Callable[..., Any]
+"""The simulator's `simulate_recipe`. It is passed in, because the engines import this folder."""
 
-def conduct_study(run: OpenRun) -> None:
+
+def conduct_study(run: OpenRun, simulate: Simulate) -> None:
     """Train the models that are missing, evaluate them, describe the cohort if asked, and write `study.json`."""
     recipe, task, files = run.recipe, run.training.task, FoldFiles(run.where)
     shards = divide_by_owner(task.train)
@@ -50,7 +52,8 @@ def conduct_study(run: OpenRun) -> None:
     for fold in (Fold(design, number) for design, count in designs.items() for number in range(count)):
         if not files.is_trained(fold):
             run.log(f"training without {fold.describe(names)}")
-            files.save(fold, {PARAMETERS: _train_fold_model(recipe, run.size, remove_fold(rows, shards, fold))})
+            parameters = _train_fold_model(recipe, run.size, remove_fold(rows, shards, fold), simulate)
+            files.save(fold, {PARAMETERS: parameters})
     sites = [_build_site(training, schema, number, recipe.study.min_cell) for number in range(len(shards))]
     statistics, found = build_fold_statistics(training, schema, recipe.study, len(sites)), dict[str, Any]()
     evaluations = [files.evaluate(schema, design, count) for design, count in designs.items()]
@@ -75,13 +78,13 @@ def conduct_study(run: OpenRun) -> None:
         write_cohort_files(run.where, study)
 
 
-def _train_fold_model(recipe: Recipe, size: int, task: Task) -> Tensor:
+def _train_fold_model(recipe: Recipe, size: int, task: Task, simulate: Simulate) -> Tensor:
     """Simulate the recipe on a fold's task, with early stopping if it has any, and return the parameters (d,)."""
     if (fewer := count_workers(recipe, size, task.train)) != size:
         recipe, size = replace(recipe, workers=fewer, cluster=Cluster()), fewer
     training = recipe.prepare(task, size)
     if recipe.early_stopping.metric is None:
-        parameters: Tensor = simulate_recipe(recipe, size, training)[0]
+        parameters: Tensor = simulate(recipe, size, training)[0]
         return parameters
     trace, settings = Trace(size), recipe.record.model_copy(update={"checkpoint": 0, "histogram": 0})
     model = model_at_step(recipe.program, training, build_run_exchange(recipe, size, training))
@@ -89,7 +92,7 @@ def _train_fold_model(recipe: Recipe, size: int, task: Task) -> Tensor:
         run = OpenRun(Path(folder), recipe, size, lambda: training)
         with closing(run.recorder(range(size), size, trace, model=model, settings=settings)) as record:
             try:
-                last = simulate_recipe(recipe, size, training, recorder=record, trace=trace)[0]
+                last = simulate(recipe, size, training, recorder=record, trace=trace)[0]
             except TrainingEnded:
                 last = None
             best: Tensor = record.best(last)

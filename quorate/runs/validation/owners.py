@@ -11,11 +11,9 @@ from torch import Tensor
 from quorate.federated.folds import Fold, FoldRows
 from quorate.runs.recipe.definition import Recipe
 from quorate.runs.recipe.partitions import divides_by_owner
+from quorate.runs.recipe.study_requests import MAX_SITES
 from quorate.tasks import Data, Task
 from quorate.tasks.data.samples import subset
-
-MAX_SITES = 50
-"""The largest number of sites that are left out in turn, or get their own metrics."""
 
 
 def count_owners(data: Data) -> int:

@@ -11,14 +11,13 @@ from quorate.federated.algorithms import Averaging
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.runs.recipe import builders
 from quorate.runs.recipe.definition import Recipe
-from quorate.runs.recipe.owners import MAX_SITES
-from quorate.runs.recipe.study_requests import has_study, is_trained, trains_folds
+from quorate.runs.recipe.study_requests import MAX_SITES, has_study, is_trained, trains_folds
 
 _WITHOUT = "leave out `folds` and `leave_one_site_out`"
 _WHOLE_MODELS = ("replicated", "chosen")
 
 
-def check_settings(recipe: Recipe) -> None:
+def check_study(recipe: Recipe) -> None:
     """Refuse a [study] that does not fit the recipe's other tables, or would have no effect.
 
     Raises:
