@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from quorate.core.keys import Signer
 from quorate.core.prng import Rand
 from quorate.proofs.claim import Claim, Platform
 from quorate.proofs.determinism import current_determinism
-from quorate.proofs.keys import Signer
 from quorate.proofs.loop import Loop, Step
 from quorate.proofs.merkle import Merkle
 from quorate.proofs.procedure import make_job

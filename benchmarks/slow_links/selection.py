@@ -28,9 +28,8 @@ from torch import Tensor, nn
 from benchmarks.support import codings
 from benchmarks.support.figures import data_folder, figure, quartiles, run, skip
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.codecs.common.sparsifier import count
+from quorate.exchange.codecs.common.sparsifier import count, draw_distinct
 from quorate.exchange.codecs.error_feedback import find_sparsifier
-from quorate.exchange.codecs.random_k import draw_distinct
 from quorate.exchange.codecs.threshold import Threshold
 from quorate.tasks import Task
 from quorate.tasks.cifar10 import cifar10

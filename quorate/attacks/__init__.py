@@ -112,11 +112,6 @@ def is_client_attack(attack: Attack) -> bool:
     return type(attack).client is not Attack.client
 
 
-def forges(attack: Attack) -> bool:
-    """Return whether an attack forges updates."""
-    return (type(attack).forge, type(attack).forge_for) != (Attack.forge, Attack.forge_for)
-
-
 @dataclass(frozen=True)
 class Adversary:
     """An attack, and the Byzantine workers that carry it out.
@@ -171,7 +166,8 @@ class Adversary:
     @property
     def forges(self) -> bool:
         """Whether the attack forges updates."""
-        return forges(self.attack)
+        kind = type(self.attack)
+        return (kind.forge, kind.forge_for) != (Attack.forge, Attack.forge_for)
 
     @property
     def poisons(self) -> bool:
@@ -187,8 +183,27 @@ class Adversary:
         return replace(self, trainers=trainers)
 
     def poison(self, training: Training) -> None:
-        """Replace the Byzantine workers' shards by poisoned data, if the attack poisons data; see `poison`."""
-        poison(training, self)
+        """Replace the Byzantine workers' shards by poisoned data, if the attack poisons data.
+
+        Raises:
+            RecipeError: if the Byzantine workers change in each step, or the task has no classes.
+        """
+        attack, data = self.attack, training.train
+        if not self.poisons:
+            return
+        if self.resample_each_step:
+            raise RecipeError(
+                f"`{type(attack).__name__}` poisons the data of malicious workers, which must be the same in each step",
+                "leave out `resample_each_step`",
+            )
+        if data.y.is_floating_point():
+            raise RecipeError(f"`{type(attack).__name__}` needs a task with classes", 'name = "digits" in [task]')
+        classes = int(data.y.max()) + 1
+        for rank in self.byzantine(self.start, training.size):
+            shard = training.shards[rank]
+            if len(shard):
+                rand = self.rand.fold("poison", rank)
+                training.replace_shard(rank, _poison_samples(attack, data, shard, classes, rand))
 
     @property
     def deviates(self) -> bool:
@@ -261,30 +276,6 @@ class Adversary:
                 sent.append(message)
                 present.append(index)
         return sent, present
-
-
-def poison(training: Training, adversary: Adversary) -> None:
-    """Replace the Byzantine workers' shards by poisoned data, if the attack poisons data.
-
-    Raises:
-        RecipeError: if the Byzantine workers change in each step, or the task has no classes.
-    """
-    attack, data = adversary.attack, training.train
-    if not adversary.poisons:
-        return
-    if adversary.resample_each_step:
-        raise RecipeError(
-            f"`{type(attack).__name__}` poisons the data of malicious workers, which must be the same in each step",
-            "leave out `resample_each_step`",
-        )
-    if data.y.is_floating_point():
-        raise RecipeError(f"`{type(attack).__name__}` needs a task with classes", 'name = "digits" in [task]')
-    classes = int(data.y.max()) + 1
-    for rank in adversary.byzantine(adversary.start, training.size):
-        shard = training.shards[rank]
-        if len(shard):
-            rand = adversary.rand.fold("poison", rank)
-            training.replace_shard(rank, _poison_samples(attack, data, shard, classes, rand))
 
 
 def _poison_samples(attack: Attack, data: Data, positions: Tensor, classes: int, rand: Rand) -> Data:

@@ -161,7 +161,7 @@ def show(
     as_json: Json = False,
 ) -> None:
     """Print the claim of a proof; only its signature is verified."""
-    from quorate.proofs.keys import is_signed
+    from quorate.core.keys import is_signed
 
     claim = read_claim(proof)
     if as_json:
@@ -205,9 +205,9 @@ def challenge(
     The segments are picked after the worker has committed to all checkpoints.
     """
     from quorate.core.files import write_atomically
+    from quorate.core.keys import Unsealer
     from quorate.proofs.challenge import draw_challenge, required_segments
     from quorate.proofs.claim import write_document
-    from quorate.proofs.keys import Unsealer
 
     note_input(proof / "claim.json")
     require_no_input(out)
@@ -284,12 +284,13 @@ def verify(
     as_json: Json = False,
 ) -> None:
     """Verify a proof by recomputing random segments of the training. Exit status 1 unless it is accepted."""
+    from quorate.core.keys import Unsealer
     from quorate.proofs import response
     from quorate.proofs import verification as verifier
     from quorate.proofs.calibration import Calibration
     from quorate.proofs.challenge import Challenge, draw_challenge, required_segments
     from quorate.proofs.claim import read_document
-    from quorate.proofs.keys import Unsealer, read_key
+    from quorate.proofs.keys import read_key
     from quorate.runs.proofs.rules import choose_rules
 
     procedure = load_procedure(trained, size, data)

@@ -153,7 +153,7 @@ def _print_and_exit(text: str, status: int) -> None:
 
 def _parse_disk_size(text: str) -> int:
     """Parse the value of `--disk`, such as 500MB, into bytes."""
-    from quorate.core.cluster import parse_size
+    from quorate.core.quantities import parse_size
 
     try:
         return int(parse_size(text))
@@ -163,7 +163,7 @@ def _parse_disk_size(text: str) -> int:
 
 def _parse_hold_time(text: str) -> float:
     """Parse the value of `--hold`, such as 10min, into seconds."""
-    from quorate.core.cluster import seconds
+    from quorate.core.quantities import seconds
 
     try:
         return float(seconds(text))

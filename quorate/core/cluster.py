@@ -18,10 +18,6 @@ from quorate.core.prng import Rand
 from quorate.core.quantities import Rate as Rate
 from quorate.core.quantities import Seconds as Seconds
 from quorate.core.quantities import Size
-from quorate.core.quantities import bytes_per_second as bytes_per_second
-from quorate.core.quantities import operations_per_second as operations_per_second
-from quorate.core.quantities import parse_size as parse_size
-from quorate.core.quantities import seconds as seconds
 
 Rank = Annotated[int, Field(ge=0)]
 

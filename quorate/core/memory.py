@@ -14,11 +14,10 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # parameters of glibc's `mallopt`
-_MOST = 1 << 25  # bytes, the largest that `mallopt` takes for the latter
 _LARGE = 1 << 20
 LARGE_MODEL = 1 << 25
 """Parameter size in bytes from which avoiding a copy is worth some extra Python calls."""
-LARGEST_IN_HEAP = _MOST
+LARGEST_IN_HEAP = 1 << 25  # the largest that `mallopt` takes for `_MMAP_THRESHOLD`
 """Size in bytes from which a tensor gets its own memory mapping, which returns to the system when freed."""
 _scale = ContextVar("scale", default=1.0)
 _is_trained = ContextVar[bool | None]("is_trained", default=None)
@@ -73,7 +72,7 @@ def keep_freed_memory() -> None:
     `THP_MEM_ALLOC_ENABLE` is PyTorch's variable; it must be set before the first tensor of 2 MB is allocated.
     """
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
-    _call_mallopt(_MMAP_THRESHOLD, _MOST)
+    _call_mallopt(_MMAP_THRESHOLD, LARGEST_IN_HEAP)
     _call_mallopt(_TRIM_THRESHOLD, 2**31 - 1)
 
 

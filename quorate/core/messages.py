@@ -88,8 +88,6 @@ class Visibility(IntEnum):
 
     AGGREGATE_ONLY = 0
     INDIVIDUAL = 1
-    TOTAL = 0  # older names
-    EACH = 1
 
 
 class Incompatible(RecipeError):

@@ -10,8 +10,8 @@ from typing import Annotated
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
-from quorate.core.cluster import Rate, Seconds, operations_per_second
-from quorate.core.quantities import Size
+from quorate.core.cluster import Rate, Seconds
+from quorate.core.quantities import Size, operations_per_second
 
 Speed = Annotated[float, BeforeValidator(operations_per_second), Field(gt=0)]
 Watts = Annotated[float, Field(ge=0, allow_inf_nan=False)]

@@ -60,10 +60,10 @@ def check_differential_privacy(
     import_accounting()
     lines = []
     if chosen.example_noise_multiplier:
-        _check_example_privacy(settings, chosen)
+        _check_example_privacy(settings)
         lines.append(("private examples", f"DP-SGD on clients, noise {chosen.example_noise_multiplier:g}"))
     if chosen.noise_multiplier:
-        _check_client_privacy(exchange, settings, chosen, over_selection, late)
+        _check_client_privacy(settings, chosen, over_selection, late)
         lines.append(("private clients", _describe_protection(chosen, selection)))
     return tuple(lines)
 
@@ -151,7 +151,7 @@ def _check_delta(chosen: PrivacySettings, selection: str) -> None:
         )
 
 
-def _check_example_privacy(settings: RoundSettings, chosen: PrivacySettings) -> None:
+def _check_example_privacy(settings: RoundSettings) -> None:
     """Reject algorithms, selections and audits that are incompatible with example-level privacy (DP-SGD)."""
     if not guarantees(settings.algorithm, "trains_once"):
         algorithm = _algorithm_name(settings.algorithm)
@@ -192,9 +192,7 @@ def _check_clipping(exchange: Exchange, settings: RoundSettings, chosen: Privacy
         )
 
 
-def _check_client_privacy(
-    exchange: Exchange, settings: RoundSettings, chosen: PrivacySettings, over_selection: float, late: bool
-) -> None:
+def _check_client_privacy(settings: RoundSettings, chosen: PrivacySettings, over_selection: float, late: bool) -> None:
     """Reject settings that are incompatible with the chosen kind of client-level noise."""
     selection = selection_name(settings.selection)
     if selects_by(settings.selection) is not None:

@@ -117,11 +117,6 @@ class ProtectedUpdates:
         """Whether the protocol is that of encrypted proofs; see `quorate.federated.protection`."""
         return isinstance(self.protocol, EncryptedProofs)
 
-    @property
-    def has_buffers(self) -> bool:
-        """Whether the updates contain running statistics, which are encoded at their own scale."""
-        return any(self._buffers.values())
-
     def numbers(self, terms: int, unit: float) -> dict[str, float]:
         """Return the numbers of a training request; see `TERMS`."""
         return {TERMS: float(terms), UNIT: unit}
@@ -238,8 +233,7 @@ class ProtectedUpdates:
         if not (unit > 0 and weight <= unit):
             raise Refused(
                 f"this client has the weight {weight:g}, but the secure sum of round {request.round + 1} has room for"
-                f" {unit:g}: it takes part in a later round",
-                "if the server runs quorate 0.3, update it",
+                f" {unit:g}: it takes part in a later round"
             )._declare_public(
                 f"this client's weight exceeds the room in the secure sum of round {request.round + 1}: it takes"
                 " part in a later round"

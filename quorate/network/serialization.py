@@ -22,8 +22,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.core.files import sync_descriptor
-from quorate.core.files import sync_folder as sync_folder
+from quorate.core.files import sync_descriptor, sync_folder
 from quorate.core.messages import Message, Ragged
 from quorate.core.trees import Tree, leaves, nest
 from quorate.network.frames import Spec

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Protocol
 
 from quorate.core.errors import DataError
+from quorate.core.keys import is_signed
 from quorate.proofs.claim import Job
 from quorate.proofs.determinism import current_determinism, torch_threads
-from quorate.proofs.keys import is_signed
 from quorate.proofs.procedure import Procedure, _match_release, require_same_training
 from quorate.proofs.response import Proof, require_fitting
 from quorate.proofs.state import State, digest_of_state

@@ -9,11 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from quorate.core.errors import DataError
 from quorate.core.files import read_bounded, require_private, write_atomically
 from quorate.core.keys import KEY_BYTES as _KEY_BYTES
-from quorate.core.keys import SEALED_BYTES as SEALED_BYTES
-from quorate.core.keys import Signer as Signer
-from quorate.core.keys import Unsealer as Unsealer
-from quorate.core.keys import is_signed as is_signed
-from quorate.core.keys import seal as seal
+from quorate.core.keys import Signer
 
 
 def create(path: Path) -> Signer:

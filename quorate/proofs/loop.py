@@ -29,13 +29,13 @@ from torch import Tensor, nn
 from quorate.core.digests import digest_of_json, tensor_digest
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import preserve_rng_state, seed_temporarily, set_seed
+from quorate.core.keys import Signer
 from quorate.core.prng import Rand
 from quorate.core.release_rules import began_before
 from quorate.core.shared_models import is_shared
 from quorate.proofs.claim import Job, read_document
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.initial_weights import KeptWeights, reset_layers
-from quorate.proofs.keys import Signer
 from quorate.proofs.procedure import make_job
 from quorate.proofs.recorder import UNFINISHED, Recording, UnfinishedProof, sign_proof
 from quorate.proofs.state import REST, WEIGHTS, State

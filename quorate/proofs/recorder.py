@@ -25,7 +25,7 @@ from quorate.proofs.state import State, checkpoint_leaf, digest_of_state
 from quorate.proofs.store import CheckpointStore
 
 if TYPE_CHECKING:
-    from quorate.proofs.keys import Signer
+    from quorate.core.keys import Signer
 
 LEAVES, CHECKPOINTS, UNFINISHED = "leaves", "checkpoints", "begun.json"
 _QUEUE_SIZE = 2  # checkpoints that may wait in memory

@@ -11,12 +11,12 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.core.files import read_bounded, write_atomically
+from quorate.core.keys import SEALED_BYTES, Unsealer, seal
 from quorate.core.own_inputs import require_no_input
 from quorate.proofs import claim as claims
 from quorate.proofs.challenge import Challenge
 from quorate.proofs.claim import Claim, Digest, Document, read_document, write_document
 from quorate.proofs.determinism import torch_threads
-from quorate.proofs.keys import SEALED_BYTES, Unsealer, seal
 from quorate.proofs.merkle import Merkle
 from quorate.proofs.procedure import Procedure, _match_release, require_same_training
 from quorate.proofs.recorder import CHECKPOINTS, LEAVES, read_leaves

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from quorate.core.digests import tensor_digest
 from quorate.core.errors import DataError, QuorateError, RunError
+from quorate.core.keys import is_signed
 from quorate.proofs.claim import Claim, Job, differing_settings
 from quorate.proofs.determinism import current_determinism, torch_threads
-from quorate.proofs.keys import is_signed
 from quorate.proofs.merkle import root_from_opening
 from quorate.proofs.procedure import (
     HasUntrained,

@@ -11,7 +11,8 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from quorate.core.errors import QuorateError
 from quorate.core.missing_gradients import set_marks
-from quorate.training.gradient import Batch, Gradient, require_finite
+from quorate.training.gradient import Batch, Gradient
+from quorate.training.task_errors import require_finite
 
 _CACHED = 1 << 22  # entries of parameters, gradients or inputs in one pass: what stays near the processor's caches
 

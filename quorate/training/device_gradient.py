@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from quorate.core.devices import find_device
-from quorate.tasks.data.placement import move_loss as move_loss
 from quorate.training.gradient import Batch, Gradient
 
 

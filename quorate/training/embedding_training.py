@@ -17,8 +17,9 @@ from quorate.tasks.embeddings import Rows, SparseTask
 from quorate.tasks.embeddings.row_hashing import find_distinct, split_by_server
 from quorate.tasks.partitions import Partition
 from quorate.training.data_shards import DataShards
-from quorate.training.gradient import TaskError, describe_exception, require_finite
+from quorate.training.gradient import TaskError, describe_exception
 from quorate.training.stream_shards import StreamShards
+from quorate.training.task_errors import require_finite
 
 _EVALUATION_BATCH = 2_000  # samples
 

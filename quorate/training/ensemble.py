@@ -15,7 +15,8 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.training.batched_gradients import models_at_once, stacked_gradients
-from quorate.training.gradient import Batch, Gradient, require_finite
+from quorate.training.gradient import Batch, Gradient
+from quorate.training.task_errors import require_finite
 
 
 @dataclass(frozen=True)

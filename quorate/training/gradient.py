@@ -34,15 +34,13 @@ from quorate.training.call_mode import find_tensors
 from quorate.training.distance_correlation import MIN_SAMPLES, DistanceCorrelationLoss
 from quorate.training.frozen_state import FrozenSamples, UndoneWrites, frozen_parameters
 from quorate.training.losses.loss_weights import LossWeights, Normalizers, Observer, Weighting, combine_counts
-from quorate.training.model_building import build_model as build_model
 from quorate.training.passes import Passes, PassResult, compute_loss
 from quorate.training.task_errors import TaskError as TaskError
-from quorate.training.task_errors import _TaskDiverged as _TaskDiverged
 from quorate.training.task_errors import describe_exception as describe_exception
-from quorate.training.task_errors import is_device_mismatch
-from quorate.training.task_errors import report_failure as report_failure
-from quorate.training.task_errors import require_finite as require_finite
-from quorate.training.task_errors import require_scalar as require_scalar
+from quorate.training.task_errors import (
+    is_device_mismatch,
+    report_failure,
+)
 from quorate.training.trial_pass import Rollback, isolate
 
 if TYPE_CHECKING:

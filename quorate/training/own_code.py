@@ -29,11 +29,12 @@ from quorate.core.torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.trees import Tree
 from quorate.tasks import RECORDED, Data, Task
 from quorate.tasks.own_training import FIT_ARGUMENTS, OwnTrainingTask, list_arguments
-from quorate.training.gradient import Gradient, TaskError, _TaskDiverged, describe_exception, require_finite
+from quorate.training.gradient import Gradient, TaskError, describe_exception
 from quorate.training.metrics.measurement import LOSS
 from quorate.training.optimizer import Optimizer
 from quorate.training.own_state import pack_state, unpack_state
 from quorate.training.secret_randomness import REPEATABLE, randomize_generators
+from quorate.training.task_errors import _TaskDiverged, require_finite
 
 _PREFIX = "model."  # of the model's names in a layout
 _UNCHANGED = (

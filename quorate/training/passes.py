@@ -129,15 +129,10 @@ def compute_loss(
     compiled: Callable[..., Any] | None = None,
 ) -> Any:
     """Run the objective on a batch in a precision; see `Objective.forward`."""
-    arguments = [x, y]
-    if observer is not None or compiled is not None:
-        arguments.append(observer)
-    if compiled is not None:
-        arguments.append(compiled)
     if precision == "float32":
-        return objective(*arguments)
+        return objective(x, y, observer, compiled)
     with use_precision(precision, next(objective.parameters()).device):
-        return objective(*arguments)
+        return objective(x, y, observer, compiled)
 
 
 def _unscale(loss: Tensor, gradients: list[Tensor], scale: float) -> PassResult:

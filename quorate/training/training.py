@@ -28,7 +28,6 @@ from quorate.training.gradient import (
     Gradient,
     Objective,
     TaskError,
-    build_model,
     changing_buffers,
     describe_exception,
     smallest_batch,
@@ -43,6 +42,7 @@ from quorate.training.metrics.evaluation import (
     samples_at_once,
 )
 from quorate.training.metrics.measurement import LOSS, measure_pieces, measure_whole
+from quorate.training.model_building import build_model
 from quorate.training.modes import note_evaluation_mode
 from quorate.training.replicated_batches import ReplicatedBatches
 from quorate.training.unfreezing import first_steps

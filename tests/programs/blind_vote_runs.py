@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from quorate.attacks import Adversary, poison
+from quorate.attacks import Adversary
 from quorate.core.prng import Rand
 from quorate.exchange.exchange import Exchange
 from quorate.programs.blind_vote import blind_vote
@@ -32,7 +32,7 @@ def run(
     """Return the parameters of all ranks; `wrap` replaces their nodes."""
     made = made or training(size=workers, unequal=unequal)
     if adversary is not None:
-        poison(made, adversary)
+        adversary.poison(made)
     given = {"optimizer": SGD, "steps": STEPS, "batch": 2} | more
     program = partial(blind_vote, training=made, exchange=Exchange(adversary=adversary, on_scores=judged), **given)
     return simulate(

@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 import torch
 
-from quorate.attacks import poison
 from quorate.attacks.constant import Constant
 from quorate.attacks.crash import Crash
 from quorate.attacks.label_flip import LabelFlip
@@ -33,7 +32,7 @@ def run(size=5, *, adversary=None, memory=None, steps=STEPS, **more):
     given = {"optimizer": SGD, "steps": steps, "tau": TAU, "batch": 3, "check": 1.0} | more
     made, exchange = training(size=size), Exchange(adversary=adversary)
     if adversary is not None:
-        poison(made, adversary)
+        adversary.poison(made)
     program = partial(audited_local_sgd, training=made, exchange=exchange, **given)
     return simulate(lambda node: program(node), size, recorder=memory or StepMetrics())
 

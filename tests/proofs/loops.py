@@ -7,8 +7,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from quorate.core.errors import DataError
+from quorate.core.keys import Signer
 from quorate.core.prng import Rand
-from quorate.proofs.keys import Signer
 from quorate.proofs.loop import Loop, record
 from quorate.tasks import Data
 

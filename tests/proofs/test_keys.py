@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.core.errors import DataError
+from quorate.core.keys import SEALED_BYTES, Signer, Unsealer, is_signed, seal
 from quorate.proofs import keys
-from quorate.proofs.keys import SEALED_BYTES, Signer, Unsealer, is_signed, seal
 
 
 def test_a_key_is_private_and_signs_the_same_after_it_was_read(tmp_path):

@@ -8,9 +8,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from quorate.core.errors import DataError
+from quorate.core.keys import Unsealer
 from quorate.proofs import response
 from quorate.proofs.challenge import Challenge, draw_challenge
-from quorate.proofs.keys import Unsealer
 from quorate.proofs.response import Proof, ReceivedResponse
 from quorate.proofs.verification import verify
 from tests.proofs.loops import NONCE, loop, refused, train

@@ -10,12 +10,12 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from quorate.core.errors import DataError
+from quorate.core.keys import Signer
 from quorate.core.prng import Rand
 from quorate.proofs import determinism, recorder
 from quorate.proofs.challenge import Challenge
 from quorate.proofs.claim import Claim, Platform
 from quorate.proofs.determinism import current_determinism
-from quorate.proofs.keys import Signer
 from quorate.proofs.loop import Loop, reset_weights
 from quorate.proofs.procedure import make_job
 from quorate.proofs.response import Proof, ReceivedResponse, respond

@@ -4,7 +4,8 @@ from torch import nn
 
 from quorate.core import limits
 from quorate.core.errors import RecipeError
-from quorate.training.gradient import TaskError, build_model
+from quorate.training.gradient import TaskError
+from quorate.training.model_building import build_model
 
 
 def model(layers, device="cpu"):

@@ -33,6 +33,7 @@ from torch import Tensor
 
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.errors import RunError
+from quorate.core.files import sync_folder
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
 from quorate.engines.grpc.protocol import ReplyHeader
@@ -47,7 +48,6 @@ from quorate.network.serialization import (
     save_tree,
     start_write_back,
     sync_file,
-    sync_folder,
 )
 
 T = TypeVar("T")

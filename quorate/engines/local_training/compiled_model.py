@@ -17,7 +17,7 @@ from quorate.engines.local_training.steps import Steps, UpdateRule
 from quorate.federated.lazy_updates import LazyUpdate
 from quorate.federated.local import LocalWork, Trained
 from quorate.tasks import Data
-from quorate.training.gradient import require_finite
+from quorate.training.task_errors import require_finite
 
 _CACHED = 1 << 21  # parameter or input elements per chunk; roughly what fits in the CPU caches
 _MOST_CLIENTS = 100  # of a chunk

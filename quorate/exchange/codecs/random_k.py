@@ -18,8 +18,7 @@ from torch import Tensor
 from quorate.core.messages import Message, MessageProperties, require
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Plain, Side, State
-from quorate.exchange.codecs.common.sparsifier import Ratio, count
-from quorate.exchange.codecs.common.sparsifier import draw_distinct as draw_distinct
+from quorate.exchange.codecs.common.sparsifier import Ratio, count, draw_distinct
 
 
 @dataclass(frozen=True)

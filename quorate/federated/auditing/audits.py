@@ -173,12 +173,12 @@ def make_upload_audits(server: Server, clients: Client, share: float, secure: Se
     return audits
 
 
-def check_audits(settings: RoundSettings, exchange: Exchange | None, size: int | None = None) -> None:
+def check_audits(settings: RoundSettings, exchange: Exchange | None, size: int) -> None:
     """Reject settings under which audits can't recompute replies.
 
     Args:
         exchange: the exchange for the clients' updates, if known.
-        size: The number of clients, if that is known.
+        size: the number of clients.
 
     Raises:
         RecipeError: if audits are impossible; the hint names the closest setting that works.
@@ -191,8 +191,7 @@ def check_audits(settings: RoundSettings, exchange: Exchange | None, size: int |
                 + ("secure aggregation" if settings.audits else "`audits`"),
                 "`audits = 1` in [program] and `secure_aggregation = true` in [privacy], or leave out `auditors`",
             )
-        if size is not None:
-            assign_auditors(privacy.settings.auditors, size)
+        assign_auditors(privacy.settings.auditors, size)
     if not settings.audits or exchange is None:
         return
     if privacy is not None and privacy.protocol is not None and type(privacy.protocol).__module__ not in _AUDITABLE:

@@ -152,7 +152,7 @@ def request(path: Path, name: str) -> tuple[Path, str]:
     else:
         asked = x509.request()
         unanswered = Unanswered(name=require_name(name, "a client"), key=asked.key.decode())
-        write_atomically(path, _serialize(unanswered), private=True)
+        write_atomically(path, to_json(unanswered), private=True)
     write_atomically(sent, asked.certificate)
     return sent, x509.key_fingerprint(asked.certificate)
 
@@ -166,9 +166,9 @@ def read_public(path: Path) -> bytes:
     return read_bounded(path, _MAX_BYTES, "key, certificate or bundle", links=True)
 
 
-def to_json(bundle: Bundle | Answer) -> bytes:
-    """Serialize a bundle or an answer to the JSON content of its file."""
-    return _serialize(bundle)
+def to_json(content: Bundle | Answer | Unanswered) -> bytes:
+    """Encode an identity file's content as indented JSON with a trailing newline."""
+    return content.model_dump_json(indent=1).encode() + b"\n"
 
 
 def read_private(path: Path) -> bytes:
@@ -202,7 +202,7 @@ def _apply_answer(path: Path, bundle: Bundle | Unanswered, answer_path: Path) ->
     x509.require_matching(pair, signer.authority.encode(), (path, answer_path, known))
     complete = Bundle(quorate="client", key=bundle.key, **answer.model_dump(exclude={"quorate"}))
     with suppress(OSError):  # of a bundle on a read-only disk: the answer stays beside it
-        write_atomically(path, _serialize(complete), private=True)
+        write_atomically(path, to_json(complete), private=True)
     return complete
 
 
@@ -223,8 +223,3 @@ def _parse_file(validate: Callable[[bytes], T], content: bytes, path: Path, kind
             "copy the whole file again, or request a new one: quorate federation invite FOLDER NAME --renew;"
             " for a shared secret, NEW_NAME --members N",
         ) from error
-
-
-def _serialize(content: _File) -> bytes:
-    """Encode an identity file's content as indented JSON with a trailing newline."""
-    return content.model_dump_json(indent=1).encode() + b"\n"

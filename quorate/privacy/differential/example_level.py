@@ -34,7 +34,8 @@ from quorate.privacy.differential.randomness import Randomness, uniform
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data.reading import is_one_row
 from quorate.training.call_mode import find_tensors
-from quorate.training.gradient import Batch, Gradient, Objective, TaskError, describe_exception, require_finite
+from quorate.training.gradient import Batch, Gradient, Objective, TaskError, describe_exception
+from quorate.training.task_errors import require_finite
 from quorate.training.trial_pass import isolate
 
 _MEMORY = 1 << 26  # entries of per-sample gradients at a time

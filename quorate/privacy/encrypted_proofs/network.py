@@ -19,7 +19,7 @@ from torch.nn import functional
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data, Task
 from quorate.tasks.data.reading import read_sample, stack_samples, varies
-from quorate.training.gradient import build_model
+from quorate.training.model_building import build_model
 from quorate.training.trial_pass import isolate
 
 ACTIVATIONS: dict[str, Callable[[Tensor], Tensor]] = {

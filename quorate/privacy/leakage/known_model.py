@@ -15,7 +15,8 @@ from quorate.core.layout import Layout
 from quorate.privacy.leakage import Knowledge
 from quorate.tasks import logits
 from quorate.training.distance_correlation import MIN_SAMPLES
-from quorate.training.gradient import Objective, apply, build_model
+from quorate.training.gradient import Objective, apply
+from quorate.training.model_building import build_model
 
 _BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 

@@ -30,7 +30,7 @@ from quorate.runs.proofs.recipe_procedure import RecipeProcedure, StateCollector
 from quorate.runs.recipe.recipe import Recipe
 
 if TYPE_CHECKING:
-    from quorate.proofs.keys import Signer
+    from quorate.core.keys import Signer
 
 KEY: Final = "proof"
 FOLDER = "proof"

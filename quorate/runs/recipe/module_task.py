@@ -20,7 +20,7 @@ from quorate.tasks.data.placement import copy_data_to_host
 from quorate.tasks.data.rows import is_splits
 from quorate.tasks.data.samples import convert_to_data, subset
 from quorate.tasks.models.module_copies import ModuleCopies, detach_model
-from quorate.training.gradient import build_model
+from quorate.training.model_building import build_model
 
 _TEST_SHARE = 0.2
 

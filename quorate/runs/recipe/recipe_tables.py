@@ -8,8 +8,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from quorate.core import registry
-from quorate.core.cluster import Cluster, bytes_per_second, seconds
+from quorate.core.cluster import Cluster
 from quorate.core.files import _format_recipe
+from quorate.core.quantities import bytes_per_second, seconds
 from quorate.core.terminal import escape_controls
 from quorate.exchange.codec_candidates import DENSE, build_candidate
 from quorate.exchange.codecs.error_feedback import ErrorFeedback

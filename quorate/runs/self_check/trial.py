@@ -21,8 +21,9 @@ from quorate.runs.self_check.isolation import IndependentSamples
 from quorate.runs.self_check.steps import PlainStep, project
 from quorate.tasks import Data
 from quorate.training.frozen_state import UndoneWrites
-from quorate.training.gradient import Batch, Objective, TaskError, require_finite
+from quorate.training.gradient import Batch, Objective, TaskError
 from quorate.training.optimizer import Optimizer
+from quorate.training.task_errors import require_finite
 from quorate.training.training import Training
 from quorate.training.trial_pass import isolate
 

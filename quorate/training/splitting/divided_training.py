@@ -23,17 +23,19 @@ from quorate.core.layout import Layout
 from quorate.core.model_draws import seed_others
 from quorate.core.torch_internals import AnyBatchOrInstanceNorm, count_writes
 from quorate.tasks.data import to_device
+from quorate.tasks.data.placement import move_loss
 from quorate.tasks.units import Chain, FoundUnits, Units, build_chain
 from quorate.training.call_mode import find_tensors
-from quorate.training.device_gradient import move_loss
 from quorate.training.frozen_state import UndoneWrites, frozen_parameters
-from quorate.training.gradient import Batch, Objective, apply, build_model, describe_exception, report_failure
+from quorate.training.gradient import Batch, Objective, apply, describe_exception
 from quorate.training.initial_weights import load_weights
 from quorate.training.losses.loss_weights import LossWeights, Observer, combine_counts
+from quorate.training.model_building import build_model
 from quorate.training.multiplications import multiplications
 from quorate.training.saved_activations import saved_bytes
 from quorate.training.splitting.activations import Activations, map_activations
 from quorate.training.splitting.model_graph import trace
+from quorate.training.task_errors import report_failure
 from quorate.training.training import Training
 from quorate.training.trial_pass import isolate
 

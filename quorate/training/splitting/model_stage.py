@@ -22,17 +22,10 @@ from quorate.core.missing_gradients import empty_sum
 from quorate.core.model_draws import PassSeeding, seed_part_evaluation
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, tie
-from quorate.training.gradient import (
-    Batch,
-    Gradient,
-    TaskError,
-    apply,
-    describe_exception,
-    require_finite,
-    require_scalar,
-)
+from quorate.training.gradient import Batch, Gradient, TaskError, apply, describe_exception
 from quorate.training.losses.loss_weights import Weighting
 from quorate.training.splitting.activations import Activations, differentiable, map_activations
+from quorate.training.task_errors import require_finite, require_scalar
 from quorate.training.trial_pass import Rollback
 
 Call = tuple[nn.Module | nn.Parameter, GradientEdge]

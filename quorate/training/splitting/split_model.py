@@ -21,9 +21,10 @@ from quorate.core.layout import Layout, copy_to_buffer
 from quorate.core.model_draws import seed_part_evaluation
 from quorate.tasks.data import to_device
 from quorate.training.distance_correlation import DistanceCorrelationLoss
-from quorate.training.gradient import Batch, Gradient, TaskError, apply, describe_exception, require_finite
+from quorate.training.gradient import Batch, Gradient, TaskError, apply, describe_exception
 from quorate.training.multiplications import multiplications
 from quorate.training.splitting.model_graph import trace
+from quorate.training.task_errors import require_finite
 from quorate.training.training import Training
 from quorate.training.trial_pass import isolate
 

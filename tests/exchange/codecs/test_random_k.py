@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 
 from quorate.core.messages import MessageProperties, size_in_bytes
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.codecs.random_k import RandomK, draw_distinct
+from quorate.exchange.codecs.common.sparsifier import draw_distinct
+from quorate.exchange.codecs.random_k import RandomK
 from quorate.exchange.exchange import Exchange
 from tests.exchange.codecs.sparse import AT
 from tests.tiny import randn, simulate

@@ -70,7 +70,7 @@ class Doubled(Plain):
         return head / 2**self.power
 
 
-@needs(Visibility.EACH)
+@needs(Visibility.INDIVIDUAL)
 @withstands(lambda n: n - 1)
 def lowest(updates, weights=None, *, f: int):
     """Take the smallest value in every coordinate."""

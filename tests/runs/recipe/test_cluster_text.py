@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.core.cluster import bytes_per_second, seconds
 from quorate.core.energy_settings import Power
+from quorate.core.quantities import bytes_per_second, seconds
 from quorate.runs.recipe.cluster_file import load_cluster
 from quorate.runs.recipe.cluster_text import _RATES, _SECONDS, Machine, cluster_text, format_quantity
 

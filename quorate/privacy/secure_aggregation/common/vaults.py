@@ -11,7 +11,7 @@ from quorate.core.errors import DataError
 from quorate.core.files import read_bounded, require_private, sync_folder, write_atomically
 from quorate.core.keys import KEY_BYTES, Signer
 from quorate.core.settings import PrivacySettings
-from quorate.privacy.secure_aggregation import Certificate, Participant, Participants, Vault
+from quorate.privacy.secure_aggregation import Certificate, Participant, Vault
 
 _IDENTITY = "identity"  # the private key of a simulated client, in its vault
 
@@ -99,11 +99,6 @@ class SimulatedSecrets:
         vault = MemoryVault()
         vault.content.update(secrets)
         self._known[number] = vault, Signer(secrets[_IDENTITY])
-
-
-def simulated_participants(clients: int, settings: PrivacySettings) -> Participants:
-    """Return a factory of `Participant`s for simulated clients, each with its own identity and vault."""
-    return SimulatedSecrets(clients, settings).participant
 
 
 class ClientSecrets:

@@ -16,7 +16,7 @@ from quorate.core.settings import PrivacySettings
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc.questions import Answer
 from quorate.network import frames, serialization
-from quorate.privacy.secure_aggregation.common.vaults import simulated_participants
+from quorate.privacy.secure_aggregation.common.vaults import SimulatedSecrets
 from quorate.tasks import Data
 from quorate.tasks.columns.shared import SharedColumn
 from quorate.tasks.data.description import describe
@@ -200,7 +200,8 @@ class _KeyExchange:
         self._protocol = name and registry.build(
             "secure_aggregation", {"name": name if name is not True else "key_holders"}
         )
-        self._others = simulated_participants(self._size, PrivacySettings(min_clients=privacy.get("min_clients", 3)))
+        settings = PrivacySettings(min_clients=privacy.get("min_clients", 3))
+        self._others = SimulatedSecrets(self._size, settings).participant
         self._announcement, self._numbers = None, {"terms": float(self._size), "weight_unit": 2048.0}
 
     async def prepare(self, round):
