@@ -51,7 +51,7 @@ class Member:
         host: the host name of the worker's machine.
         batch: the worker's own batch size; 0 for the program's.
         step: number of steps done in the state that it holds.
-        address: IP:PORT at which it listens for tests of connections; empty for a worker of release 0.2.
+        address: IP:PORT at which it listens for tests of connections.
         round_trip: the seconds in which it reaches the coordinator and gets a reply.
     """
 
@@ -59,7 +59,7 @@ class Member:
     host: str
     batch: int
     step: int
-    address: str = ""
+    address: str
     round_trip: float = field(default=0.0, compare=False)
 
     @property
@@ -311,8 +311,8 @@ class Membership:
                     host=str(each.data["host"])[:80],
                     batch=int(each.data["batch"]),
                     step=int(each.step),
-                    address=require_valid(str(each.data.get("address", ""))),
-                    round_trip=max(0.0, min(_LONGEST_TRIP, float(each.data.get("trip", 0)))),
+                    address=require_valid(str(each.data["address"])),
+                    round_trip=max(0.0, min(_LONGEST_TRIP, float(each.data["trip"]))),
                 )
                 for each in quorum.participants
             )

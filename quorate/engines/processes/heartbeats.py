@@ -302,9 +302,9 @@ def _parse_heartbeat(raw: Any) -> Heartbeat:
             str(held["failed"])[:500] if held["failed"] is not None else None,
             bool(held["ended"]),
             int(held["beat"]),
-            float(held.get("read_seconds", 0.0)),
-            float(held.get("delay", 0.0)),
-            tuple(map(int, held.get("position", ()))),
+            float(held["read_seconds"]),
+            float(held["delay"]),
+            tuple(map(int, held["position"])),
         )
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return Heartbeat("unknown", 0, 0, "in an unreadable state", None, False, -1)

@@ -40,7 +40,7 @@ class Endpoint:
     Args:
         name: the worker's name.
         host: name of the worker's machine.
-        address: IP:PORT; empty for a worker of an older release, which does not listen.
+        address: IP:PORT at which it listens for tests of connections.
     """
 
     name: str
@@ -49,7 +49,7 @@ class Endpoint:
 
     def connects_to(self, other: Endpoint) -> bool:
         """Return whether this worker is the one that initiates gloo's connection with the other worker."""
-        return bool(self.address and other.address) and _address_order(self.address) > _address_order(other.address)
+        return _address_order(self.address) > _address_order(other.address)
 
     def __str__(self) -> str:
         return f"{self.host} ({self.address.rpartition(':')[0]})"
@@ -74,13 +74,12 @@ class BrokenLink:
 
 
 def require_valid(address: str) -> str:
-    """Validate and return an address that another worker has given; the empty string is allowed.
+    """Validate and return an address that another worker has given.
 
     Raises:
         ValueError: if it is not IP:PORT.
     """
-    if address:
-        _address_order(address)
+    _address_order(address)
     return address
 
 
@@ -154,8 +153,6 @@ class Links:
             members: the members' endpoints, by rank.
             check: called repeatedly while this worker waits for the others; raises an error if the epoch has ended.
         """
-        if not all(each.address for each in members):
-            return []
         self._store.set(f"{key}/broken/{self.own.name}", json.dumps(self._probe_connections(members)))
         keys = [f"{key}/broken/{each.name}" for each in members]
         while not self._store.check(keys):

@@ -21,7 +21,7 @@ from tests.commands import until
 
 
 def epoch(rank: int, *names: str, number: int = 1) -> Epoch:
-    return Epoch(number, 1, tuple(Member(name, "host", 0, 0) for name in names), rank)
+    return Epoch(number, 1, tuple(Member(name, "host", 0, 0, "127.0.0.1:0") for name in names), rank)
 
 
 class Worker:
@@ -228,7 +228,10 @@ def test_the_others_continue_without_a_member_whose_call_does_not_end_when_abort
 
 
 def test_a_distant_member_may_be_silent_for_longer():
-    members = tuple(Member(name, "host", 0, 0, round_trip=trip) for name, trip in zip("abc", (0, 0, 0.25), strict=True))
+    members = tuple(
+        Member(name, "host", 0, 0, "127.0.0.1:0", round_trip=trip)
+        for name, trip in zip("abc", (0, 0, 0.25), strict=True)
+    )
     view = MembershipView(Epoch(1, 1, members, 0), lambda: (0, 0.0), lambda: None, unchanged={"b": 20, "c": 20})
     assert view.alive() == ["a", "c"]
     view.unchanged["c"] = 60

@@ -50,7 +50,7 @@ def alone(monkeypatch):
 
 
 def node_of(alone: Alone, committed: CommittedState) -> tuple[ElasticNode, MembershipView]:
-    view = MembershipView(Epoch(4, 9, (Member("a", "host", 0, 0),), 0), lambda: (0, 0.0), lambda: None)
+    view = MembershipView(Epoch(4, 9, (Member("a", "host", 0, 0, "127.0.0.1:0"),), 0), lambda: (0, 0.0), lambda: None)
     node = ElasticNode(alone, alone, view, committed, alone, Trace(1))  # type: ignore[arg-type]
     node.begin(committed, NullRecorder(), lambda step: None)
     return node, view
@@ -143,7 +143,7 @@ def test_a_program_that_loads_several_batches_per_step_is_refused(alone):
 
 
 def epoch(rank: int, *names: str) -> Epoch:
-    return Epoch(1, 1, tuple(Member(name, "host", 0, 0) for name in names), rank)
+    return Epoch(1, 1, tuple(Member(name, "host", 0, 0, "127.0.0.1:0") for name in names), rank)
 
 
 def test_a_workers_trace_is_mapped_to_its_new_rank():

@@ -207,7 +207,7 @@ def test_a_process_group_that_failed_to_initialise_has_no_effect_on_the_next(mon
     try:
         for name in ("nobody", None, "nobody", None):
             alone = engine._membership.rendezvous(0, 5.0, lambda seconds: None)
-            others = () if name is None else (Member(name, "host", 0, 0),)
+            others = () if name is None else (Member(name, "host", 0, 0, alone.members[0].address),)
             epoch = Epoch(alone.number, alone.stamp, (*alone.members, *others), 0)
             engine._view = MembershipView(epoch, engine._wait_state, engine._abort)
             engine._detector.begin(engine._view)

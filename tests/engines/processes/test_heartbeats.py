@@ -41,7 +41,8 @@ class FakeStore:
 
     def post(self, rank, **changes):
         heartbeat = {"host": f"host{rank}", "step": 5, "calls": 9, "doing": "computing", "failed": None}
-        self.held[f"board/{rank}"] = json.dumps(heartbeat | {"ended": False, "beat": 3} | changes)
+        heartbeat |= {"ended": False, "beat": 3, "read_seconds": 0.0, "delay": 0.0, "position": []}
+        self.held[f"board/{rank}"] = json.dumps(heartbeat | changes)
 
 
 class BrokenStore(FakeStore):

@@ -58,10 +58,9 @@ def test_the_larger_address_connects_as_in_gloo():
     assert high.connects_to(low)
     assert not low.connects_to(high)
     assert Endpoint("c", "c", "10.0.0.9:10000").connects_to(low)  # as numbers, not as texts
-    assert not high.connects_to(Endpoint("old", "old", ""))
 
 
-@pytest.mark.parametrize("address", ["host:1", "10.0.0.1", "10.0.0.1:x", ":1"])
+@pytest.mark.parametrize("address", ["", "host:1", "10.0.0.1", "10.0.0.1:x", ":1"])
 def test_a_forged_address_is_refused(address):
     with pytest.raises(ValueError, match=r".+"):
         require_valid(address)
@@ -115,12 +114,6 @@ def test_members_stop_to_wait_when_the_epoch_ends(make):
     alone = make("a")
     with pytest.raises(Ended):
         alone.find_broken_links("epoch", [alone.own, Endpoint("b", "b", "127.0.0.1:1")], end)
-
-
-@pytest.mark.integration
-def test_connections_with_a_worker_of_an_older_release_are_not_tested(make):
-    alone = make("a")
-    assert alone.find_broken_links("epoch", [alone.own, Endpoint("old", "old", "")], lambda: None) == []
 
 
 @pytest.mark.integration

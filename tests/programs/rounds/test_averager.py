@@ -123,9 +123,9 @@ def test_a_worker_that_cannot_reload_diverges():
         averager.send(0, 1)
 
 
-def test_a_result_replaces_the_statistics_and_the_mean_squares_of_an_older_server_are_ignored():
+def test_a_result_replaces_the_statistics():
     averager, link, model = connect(entries=17)
-    link.queue_result(3, {"squares": torch.tensor([10.0]).bfloat16(), "statistics": torch.tensor([4.0])})
+    link.queue_result(3, {"statistics": torch.tensor([4.0])})
     run(averager.handle_next())
     assert model.extras["statistics"] == 4
 
