@@ -27,7 +27,7 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.exchange import Exchange
 from quorate.loops.ddp.overlap import Overlap
-from quorate.loops.ddp.overlap_tuning import Tuning, tune
+from quorate.loops.ddp.overlap_tuning import Tuning
 from quorate.loops.group.training_loop import DistributedLoop
 from quorate.programs.local_sgd import local_sgd
 from quorate.tasks.cifar10 import cifar10
@@ -125,7 +125,7 @@ def adaptive(model: str, node: ProcessNode) -> Contender:
     """Use `Overlap`, and let it choose by itself what each bucket says."""
     module, optimizer = fresh(model)
     made = Overlap(module, node, Exchange(), rand=Rand(0))
-    return Contender(module, module, optimizer, held=[made], tuning=tune(made))
+    return Contender(module, module, optimizer, held=[made], tuning=Tuning(made))
 
 
 def periodic(model: str, node: ProcessNode, *, period: Period) -> Contender:

@@ -23,11 +23,11 @@ from quorate.integrations import lightning_internals as internals
 from quorate.integrations.epochs import keeps_loader_whole, must_stop, require_flag
 from quorate.loops.distributed import _read_settings, distributed
 from quorate.loops.group.joining import join_processes
-from quorate.loops.group.loop_checkpoints import KEY
 from quorate.loops.group.loop_state import drop_own
 from quorate.loops.group.replicated_model import ReplicatedModel
 from quorate.loops.log import log_numbers
 from quorate.loops.loop import Loop
+from quorate.loops.script.distributed_checkpoints import PROGRAM_KEY
 from quorate.loops.script.hooks import replace_attributes
 from quorate.loops.script.same_data import is_split
 from quorate.loops.script_warnings import warn_in_script
@@ -221,7 +221,7 @@ class QuorateStrategy(ShardingStrategy):
         if batch_idx == 0 and internals.only_updates_batch_norm(self.lightning_module.trainer):
             self.on_train_end()
             for optimizer in self.optimizers:
-                optimizer.param_groups[0].pop(KEY, None)
+                optimizer.param_groups[0].pop(PROGRAM_KEY, None)
             self.loop = self._training.enter_context(
                 distributed(self.lightning_module, self.optimizers, timeout=self._timeout_seconds)
             )
@@ -287,8 +287,8 @@ class QuorateStrategy(ShardingStrategy):
     def optimizer_state(self, optimizer: Any) -> Any:
         """Return an optimizer's state; of an ended loop's, only what all workers have in common."""
         state = super().optimizer_state(optimizer)
-        if self.loop is None and self._mesh is None and KEY in state["param_groups"][0]:
-            state["param_groups"][0][KEY] = drop_own(state["param_groups"][0][KEY])
+        if self.loop is None and self._mesh is None and PROGRAM_KEY in state["param_groups"][0]:
+            state["param_groups"][0][PROGRAM_KEY] = drop_own(state["param_groups"][0][PROGRAM_KEY])
         return state
 
 

@@ -7,7 +7,7 @@ import ssl
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 from urllib.parse import quote
 
 from quorate.core.errors import QuorateError, RunError
@@ -17,7 +17,6 @@ from quorate.volunteers import messages
 from quorate.volunteers.address import JoinAddress
 from quorate.volunteers.messages import MAX_ANSWER, M
 
-T = TypeVar("T")
 _TIMEOUT = 30.0  # seconds without any byte
 _BLOCK = 1 << 16  # bytes
 _ATTEMPTS = 8  # in a row, to continue a download

@@ -12,7 +12,6 @@ from quorate.core.errors import DataError, RunError
 from quorate.core.files import file_sha256
 from quorate.volunteers.messages import DataFile
 
-_BLOCK = 1 << 20  # bytes
 _RESERVE = 100 << 20  # bytes that a download leaves free on the disk
 
 

@@ -220,10 +220,6 @@ class ClientSessions:
             return None
         return pending.broadcast.request
 
-    def send_request(self, client: int, broadcast: Broadcast) -> None:
-        """Send a client a request; see `send_requests`."""
-        self.send_requests([client], broadcast)
-
     def send_requests(self, clients: Sequence[int], broadcast: Broadcast) -> None:
         """Make a request the clients' pending one, and send it to those that are connected and don't have it yet."""
         streams = {client: self._assign_request(client, broadcast) for client in clients}

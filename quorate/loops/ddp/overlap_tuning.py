@@ -210,8 +210,3 @@ class Tuning:
         """Return a plan's codec names, one per bucket, or a single name if all are the same."""
         names = [self.candidates[index] for index in plan]
         return names[0] if len(set(names)) == 1 else ", ".join(names)
-
-
-def tune(overlap: Overlap, candidates: Sequence[str] = LADDER, *, fraction: float = 0.05) -> Tuning:
-    """Start tuning an `Overlap`'s codecs; call the result's `step()` after every `optimizer.step()`. See `Tuning`."""
-    return Tuning(overlap, candidates, fraction=fraction)

@@ -25,8 +25,6 @@ from quorate.loops.script.hooks import LoadHook, replace_attributes, watch_optim
 from quorate.loops.script.sharding import get_local, reshard
 from quorate.loops.script.wrappers import _count_optimizer_steps
 
-KEY = PROGRAM_KEY
-"""The key of the state in the optimizer's first parameter group."""
 _OTHER_MODEL = "the model's parameters are not those that it was saved with"
 
 
@@ -99,13 +97,13 @@ class LoopCheckpoints:
         if loop.node.is_exchanging:
             in_use = {id(each) for _, each in leaves(loop.node.state.own, "")}
         state = loop_state.capture(loop, node.rank, node.size, {}, False, lambda each: id(each) not in in_use)
-        loop.optimizer.param_groups[0][KEY] = state
+        loop.optimizer.param_groups[0][PROGRAM_KEY] = state
         self._final_headers[loop] = state["header"]
         loop.node.state = ProgramState(loop.node.state.step)
 
     def _read_final_state(self, loop: OptimizerLoop) -> State:
         """Return the state that an ended loop has left in its optimizer, with the optimizer's own."""
-        state = loop.optimizer.param_groups[0].get(KEY)
+        state = loop.optimizer.param_groups[0].get(PROGRAM_KEY)
         if state is None or state["header"] != self._final_headers[loop]:
             raise QuorateError(
                 "the loop has ended, and its optimizer no longer holds its state",
@@ -236,11 +234,11 @@ class LoopCheckpoints:
         if self._model.is_sharded:  # `torch.distributed.checkpoint` would take one process's state for that of all
             self._was_saved |= has_memory(loop) and not loop.traits.saves_messages  # a stream loses nothing
         else:
-            state_dict["param_groups"][0][KEY] = self._capture(loop, with_optimizer=False)
+            state_dict["param_groups"][0][PROGRAM_KEY] = self._capture(loop, with_optimizer=False)
 
     def _after_loading(self, loop: OptimizerLoop, _: Any) -> None:
         """After `optimizer.load_state_dict`, restore the loop state in it, or defer that until the model is loaded."""
-        if KEY in loop.optimizer.param_groups[0] and (saved := self._take_from_optimizer(loop)) is not None:
+        if PROGRAM_KEY in loop.optimizer.param_groups[0] and (saved := self._take_from_optimizer(loop)) is not None:
             self._pending[loop] = saved
             self._restore_pending()
             if self._pending:
@@ -258,7 +256,7 @@ class LoopCheckpoints:
 
     def _take_from_optimizer(self, loop: OptimizerLoop) -> SavedState | None:
         """Remove the state from an optimizer, and return it if all processes have one that fits the loop."""
-        state = loop.optimizer.param_groups[0].pop(KEY, None)
+        state = loop.optimizer.param_groups[0].pop(PROGRAM_KEY, None)
         is_of_other_shard = state is not None and loop_state.is_of_other_shard(state, loop)
         if state is not None and not is_of_other_shard and state.get(OF_RANK_ZERO):
             state = loop_state.broadcast_common(state, self._everyone)

@@ -38,7 +38,8 @@ from quorate.core.shared_state import compute_fingerprint, require_same
 from quorate.core.trees import leaves, nest
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.program_adapter import ProgramState
-from quorate.loops.node.replicas import Replicas, compute_checksum
+from quorate.loops.node.replicas import Replicas
+from quorate.loops.script.checksums import compute_checksum
 from quorate.loops.script.distributed_checkpoints import COMMON, OF_RANK_ZERO
 from quorate.loops.script.pieces import allocate, describe_type
 from quorate.loops.script.sharding import get_local, is_sharded

@@ -69,14 +69,10 @@ class LoopNode:
         process: The node of all processes.
         node: The node of the processes that run the program together.
         state: The state with which the program starts; the program's defaults fill in missing entries.
-        donates: Whether the program may overwrite the initial parameters, which saves a copy.
     """
 
-    def __init__(
-        self, process: ProcessNode, node: Node, training: LoopTraining, state: ProgramState, donates: bool = False
-    ) -> None:
+    def __init__(self, process: ProcessNode, node: Node, training: LoopTraining, state: ProgramState) -> None:
         """Wrap a node so that a program's gradients and updates are computed by the user's training loop."""
-        self._donates = donates
         self._process, self._node, self._training, self.state = process, node, training, state
         self._in_transit: list[Work[Any]] = []
 
@@ -121,9 +117,6 @@ class LoopNode:
 
         def copy_default(tensor: Tensor) -> Tensor:
             if isinstance(initial, FlatView):  # such a program copies and moves its tensors itself
-                return tensor
-            if tensor is initial and self._donates:
-                self._donates = False
                 return tensor
             return tensor.to(initial.device, copy=True)
 

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import torch
 
 from quorate.engines.processes.node import ProcessNode
-from quorate.loops.node.replicas import Replicas, compute_checksum
-from quorate.loops.script.checksums import compute_checksums
+from quorate.loops.node.replicas import Replicas
+from quorate.loops.script.checksums import compute_checksum, compute_checksums
 from quorate.loops.script.generators import GENERATORS, TORCH, Generator, get_gpu_generator
 
 

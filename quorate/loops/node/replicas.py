@@ -10,7 +10,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.loops.script.checksums import compute_checksum as compute_checksum
 from quorate.loops.script.checksums import compute_checksums
 from quorate.loops.script.pieces import cut_into_pieces, read_piece, write_piece
 

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core.torch_internals import get_calling_ddp, tree_leaves
 from quorate.loops.script.checksums import compute_checksum
-from quorate.loops.script.hooks import Hook as _Hook  # models that version 0.4 has pickled refer to this name
+from quorate.loops.script.hooks import Hook
 from quorate.loops.script.sharding import get_local
 from quorate.loops.script_warnings import warn_in_script
 
@@ -34,7 +34,7 @@ class FirstBatch:
         self.are_equal = False
         """Whether `compare` has found the same batch on all processes."""
         with contextlib.suppress(RuntimeError):  # TorchScript has no hooks
-            self._handle = model.register_forward_pre_hook(_Hook(self._record), with_kwargs=True)
+            self._handle = model.register_forward_pre_hook(Hook(self._record), with_kwargs=True)
 
     def _record(self, _: nn.Module, *inputs: Any) -> None:
         """Record a checksum of the model's inputs, and report a `DistributedDataParallel` that is calling the model."""

@@ -10,8 +10,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from quorate.core.library_files import PACKAGE
-from quorate.loops.source.reachable import read_attributes as read_attributes
-from quorate.loops.source.reachable import read_locals
+from quorate.loops.source.reachable import read_attributes, read_locals
 
 _MOST_KEYS = 64  # of a dictionary that may hold a loop's state, and not its data
 _OWN_FILES = f"{PACKAGE}/"

@@ -87,13 +87,13 @@ class LocalGradients:
 
     Args:
         on_read: Called before a function reads a marked tensor, with whether the function is a `GradScaler`'s.
-        on_zeroing: Called before a function sets a marked tensor to zero, or scales it.
     """
 
-    def __init__(self, on_read: Callable[[bool], None], on_zeroing: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, on_read: Callable[[bool], None]) -> None:
         """Store the callback that runs when a gradient marked as not yet exchanged is first read."""
         self.on_read = on_read
-        self.on_zeroing = on_zeroing
+        self.on_zeroing: Callable[[], None] = lambda: None
+        """Called before a function sets a marked tensor to zero, or scales it."""
         self.on_scaling: Callable[[Callable[[], float]], bool] = lambda read_factor: False
         """Returns whether a multiplication by a number is no read, and leaves the marks."""
         self._classes: dict[type, type[Tensor]] = {}

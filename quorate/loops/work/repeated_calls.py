@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
 from quorate.loops.script.schedulers import Schedulers, can_be_called
+from quorate.loops.source.reachable import read_attributes
 from quorate.loops.source.search import is_or_wraps
-from quorate.loops.source.variables import read_attributes
 from quorate.loops.work.recorder import Call, Recorder
 
 

@@ -94,7 +94,7 @@ class StageWorker:
         if free is not None:
             mark(free.flat)
         stage.adopt(parameters)
-        await self._sync_tied_weights(step)
+        await self._sync_tied_weights()
         shared = {part: [name for _, name, _, early in self._ties if early == part] for part in range(last + 1)}
         for kind, part, number in actions:
             piece, key, of = pieces[number], (part, number), step * micro_batches + number
@@ -185,7 +185,7 @@ class StageWorker:
 
     # Parameters that two parts use: the earlier part trains them, the later one has a copy.
 
-    async def _sync_tied_weights(self, step: int) -> None:
+    async def _sync_tied_weights(self) -> None:
         """Copy tied weights from the earlier part that trains them to the later part that has a copy."""
         for number, (alias, name, late, early) in enumerate(self._ties):
             source, target, own = self.holders[early], self.holders[late], self.line.rank
@@ -231,7 +231,7 @@ class StageWorker:
         if not len(test):
             return {}
         self.stage.adopt(parameters)
-        await self._sync_tied_weights(step)
+        await self._sync_tied_weights()
         outputs, targets = list[Tensor](), list[Any]()
         for batch, (x, y) in enumerate(test.batches(_TEST_BATCH)):
             for part in range(last + 1):

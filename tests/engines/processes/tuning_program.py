@@ -12,7 +12,7 @@ from quorate.exchange.codec_choice import LinkModel
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.loops.ddp.overlap import Overlap
-from quorate.loops.ddp.overlap_tuning import Tuning, tune
+from quorate.loops.ddp.overlap_tuning import Tuning
 
 FAST, SLOW = LinkModel(2, 1e12, 1e-6, 1e-6), LinkModel(2, 1e4, 1e-3, 1e-3)
 
@@ -78,7 +78,7 @@ def tunes(node: ProcessNode) -> None:
 def keeps_dense(node: ProcessNode) -> None:
     """With dense as the only candidate, the exchanges stay as they were."""
     overlap = Overlap(model(), node)
-    tuning = tune(overlap, ("dense",))
+    tuning = Tuning(overlap, ("dense",))
     assert all(isinstance(bucket.exchange.codec, Identity) for bucket in overlap.buckets)
     assert "dense, not settled yet" in str(tuning)
     overlap.close()

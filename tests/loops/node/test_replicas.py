@@ -5,7 +5,7 @@ import hashlib
 import pytest
 import torch
 
-from quorate.loops.node.replicas import compute_checksum
+from quorate.loops.script.checksums import compute_checksum
 from quorate.loops.script.pieces import cut_into_pieces, read_piece, write_piece
 
 

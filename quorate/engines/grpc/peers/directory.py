@@ -155,7 +155,7 @@ class PeerDirectory:
         """
         member = self._members[number]
         if isinstance(header, PortOffer):
-            self._check_port_offer(number, member, header.credentials, authority)
+            self._check_port_offer(member, header.credentials, authority)
         elif isinstance(header, MissingChunks):
             member.stream.send_chunks(header.id, header.chunks)
         elif isinstance(header, Downloaded):
@@ -172,7 +172,7 @@ class PeerDirectory:
             text = f"client {number} has received a chunk from client {peer} that does not match its SHA-256"
             self.log(Problem(text))
 
-    def _check_port_offer(self, number: int, member: _Member, credentials: PortCredentials, authority: bytes) -> None:
+    def _check_port_offer(self, member: _Member, credentials: PortCredentials, authority: bytes) -> None:
         """Validate the credentials of a client's port, and start testing its reachability before advertising it."""
         try:
             require_client(credentials, authority)

@@ -78,7 +78,7 @@ class _Call:
         """Return whether a rank is among the senders that this call allows."""
         return self.members is None or src in self.members
 
-    def validate_spec(self, src: int, spec: Spec) -> None:
+    def validate_spec(self, spec: Spec) -> None:
         """Check that a message's shapes and dtypes match those that this call expects.
 
         Raises:
@@ -279,7 +279,7 @@ class Endpoint:
             if peer.known.get(tag) != spec or ahead >= _AHEAD:
                 return None
         else:
-            call.validate_spec(src, spec)
+            call.validate_spec(spec)
             self._waiting.remove(call)
         peer.known[tag] = spec
         return _Incoming(tag, spec, torch.empty(byte_ranges([spec])[1], dtype=torch.uint8), call)
@@ -312,7 +312,7 @@ class Endpoint:
         if call is None:
             self._received.append((src, tag, message))
             return
-        call.validate_spec(src, message_specs({_NAME: message})[0])
+        call.validate_spec(message_specs({_NAME: message})[0])
         self._waiting.remove(call)
         call.result.set_result((src, message))
 
