@@ -407,7 +407,7 @@ def member(where: Path, number: int, private: Path, show: Annotated[bool, typer.
 @contextmanager
 def stoppable() -> Iterator[None]:
     """Catch an operator's stop of the server, and print how to continue the run instead of failing."""
-    from quorate.engines.grpc.server import Stopped
+    from quorate.core.errors import Stopped
 
     try:
         yield

@@ -19,8 +19,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from quorate.core.errors import QuorateError, RunError
-from quorate.core.errors import Stopped as Stopped
+from quorate.core.errors import QuorateError, RunError, Stopped
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.settings import FederationSettings
@@ -600,7 +599,7 @@ async def inform_absent_clients(
     on_listening: Callable[[int], None],
     *,
     started_again: bool = False,
-    _streams: Mapping[str, Serve] | None = None,
+    streams: Mapping[str, Serve] | None = None,
 ) -> None:
     """Listen for the clients of a finished run that do not know of its end, if there are any.
 
@@ -612,6 +611,7 @@ async def inform_absent_clients(
         measures: metrics of the final model.
         on_listening: callback that receives the port once the server listens.
         started_again: also listen for clients that were already informed, since they may have been restarted.
+        streams: handlers for further streams, by method name.
     """
     with closing(ServerStore(folder, identity.registry.registrations)) as store:
         last = store.last_accepted()
@@ -626,7 +626,7 @@ async def inform_absent_clients(
             sessions.clients[client].last_accepted = id
         for client, why in store.excluded_clients().items():
             sessions.clients[client].excluded = why
-        async with grpc_server(sessions, identity, rules, address, _streams) as port:
+        async with grpc_server(sessions, identity, rules, address, streams) as port:
             on_listening(port)
             grace = rules.settings.reconnect_grace
             rules.log(f"the run is finished; clients that connect within {grace:g} seconds are informed of it")

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from quorate.core.errors import RunError
+from quorate.core.errors import RunError, Stopped
 from quorate.core.files import quote_path
 from quorate.core.log import Problem
 from quorate.core.memory import release_freed_memory
@@ -20,7 +20,7 @@ from quorate.engines.grpc.auditor_protocol import METHOD as AUDIT
 from quorate.engines.grpc.auditor_sessions import AuditorSessions
 from quorate.engines.grpc.control_plane import ControlHandlers
 from quorate.engines.grpc.questions import Answer
-from quorate.engines.grpc.server import FederationServer, Stopped, inform_absent_clients
+from quorate.engines.grpc.server import FederationServer, inform_absent_clients
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.grpc.servicer import grpc_server
 from quorate.engines.grpc.sessions import SessionRules
@@ -287,7 +287,7 @@ async def notify_absent_clients(
         measures,
         on_listening,
         started_again=started_again,
-        _streams=offer_weights(recipe, identity),
+        streams=offer_weights(recipe, identity),
     )
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
-from quorate.core.errors import QuorateError, RunError
+from quorate.core.errors import QuorateError, RunError, Stopped
 from quorate.core.files import quote_path
 from quorate.core.shared_state import FingerprintFile
 from quorate.engines.grpc.control_plane import ControlHandlers
@@ -21,7 +21,6 @@ from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.relay.node import RelayNode
 from quorate.engines.grpc.relay.server import RelayServer
 from quorate.engines.grpc.relay.servicer import RelayServicer
-from quorate.engines.grpc.server import Stopped
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.trace import Trace
 from quorate.network.identity.credentials import ServerIdentity

@@ -10,10 +10,9 @@ import pytest
 import tomli_w
 import torch
 
-from quorate.core.errors import RecipeError, RunError
+from quorate.core.errors import RecipeError, RunError, Stopped
 from quorate.engines.grpc.relay.protocol import Envelope
 from quorate.engines.grpc.relay.router import Router
-from quorate.engines.grpc.server import Stopped
 from quorate.network.frames import frame
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.network.serialization import message_specs
