@@ -313,7 +313,7 @@ def simulate_program(
             batching=batching,
             check_aliasing=recipe.simulator.check_aliasing,
             epoch=epoch,
-            _isolates=isolates,
+            isolates=isolates,
         )
         return [simulator.run(program)]
 

@@ -26,12 +26,12 @@ from quorate.analyses.privacy_audit.worker_views import PROGRAMS, record_worker_
 from quorate.analyses.runs import prepare_simulation, warn_of_problem
 from quorate.core.errors import RecipeError
 from quorate.core.log import Problem
+from quorate.core.memory import collecting_less_garbage
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaf
 from quorate.engines import NullRecorder
 from quorate.engines.local_training.trainer import CohortTrainer
-from quorate.engines.simulator.event_loop import collecting_less_garbage
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Reply
 from quorate.federated.algorithms import Algorithm

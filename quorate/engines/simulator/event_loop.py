@@ -16,7 +16,6 @@ from math import inf
 from types import CodeType
 from typing import Any, Generic, TypeVar
 
-from quorate.core.memory import collecting_less_garbage as collecting_less_garbage
 from quorate.engines.simulator.network import Network
 
 T = TypeVar("T")

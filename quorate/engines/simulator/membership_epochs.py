@@ -104,12 +104,12 @@ class ElasticSimulator:
         batching: Batching,
         check_aliasing: bool = False,
         epoch: EpochState | None = None,
-        _isolates: bool = False,
+        isolates: bool = False,
     ) -> None:
         """Start from the given membership epoch, or from step 0 with the machines that are present at time 0."""
         self._cluster, self._schedule, self._data, self._recorder = cluster, schedule, data, recorder
         self._trace, self._rand, self._batching, self._check_aliasing = trace, rand, batching, check_aliasing
-        self._isolates = _isolates
+        self._isolates = isolates
         self.epoch = epoch or EpochState(tuple(schedule.present(0.0)), since=0.0, begin=0.0, step=0)
 
     def run(self, program: Callable[[SimulatedNode], Coroutine[Any, Any, Tensor]]) -> Tensor:
@@ -133,7 +133,7 @@ class ElasticSimulator:
                 trace=RemappedTrace(self._trace, epoch.members, starts),
                 schedule=self._schedule,
                 epoch=epoch,
-                _isolates=self._isolates,
+                isolates=self._isolates,
             )
             assert simulator.faults is not None
             commits.faults = simulator.faults

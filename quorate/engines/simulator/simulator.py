@@ -13,19 +13,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from quorate.core.cluster import Cluster, sites_among
 from quorate.core.errors import RunError
 from quorate.core.group_node import format_ranks
+from quorate.core.memory import collecting_less_garbage
 from quorate.core.prng import Rand
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.aliasing_switch import always_checks_aliasing
 from quorate.engines.fault_schedule import Absence, FaultSchedule
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.simulator.collectives import CollectiveScheduler
-from quorate.engines.simulator.event_loop import (
-    EventLoop,
-    Future,
-    collect_unawaited_warnings,
-    collecting_less_garbage,
-    suspended_at,
-)
+from quorate.engines.simulator.event_loop import EventLoop, Future, collect_unawaited_warnings, suspended_at
 from quorate.engines.simulator.network import TRANSPORTS, Network
 from quorate.engines.simulator.node import ComputeQueue, Environment, SimulatedNode, Task, all_ended
 from quorate.engines.simulator.point_to_point import MessageRouter
@@ -51,6 +46,7 @@ class Simulator:
         schedule: the faults of all machines; None for the cluster's events.
         epoch: the current epoch of a run whose members change; None if all machines take part.
         may_leave: ranks whose departure the program survives; None for all.
+        isolates: give each worker its own tensors, for a program that may write in place.
     """
 
     def __init__(
@@ -66,19 +62,19 @@ class Simulator:
         schedule: FaultSchedule | None = None,
         epoch: Epoch | None = None,
         may_leave: Collection[int] | None = None,
-        _isolates: bool = False,
+        isolates: bool = False,
     ) -> None:
         cluster = cluster or Cluster()
         batching = batching or Batching(exact=True)
         checker = None
         if check_aliasing:
             batching.exact = True
-        if check_aliasing or (always_checks_aliasing() and not _isolates):  # an isolated program may write in place
+        if check_aliasing or (always_checks_aliasing() and not isolates):  # an isolated program may write in place
             from quorate.engines.simulator.aliasing_checks import AliasingChecker
 
             checker = AliasingChecker()
             batching.owners = None  # the checker would take an update in place for the program's write
-        elif _isolates:
+        elif isolates:
             from quorate.engines.simulator.isolation import Isolation
 
             checker = Isolation()

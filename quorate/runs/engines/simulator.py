@@ -177,7 +177,7 @@ def simulate_recipe(
             trace=trace,
             schedule=schedule,
             may_leave=recipe.plan(size).may_leave,
-            _isolates=isolates,
+            isolates=isolates,
         ).run(program)
 
 

@@ -12,9 +12,9 @@ from typing import Any
 from torch import Tensor
 
 from quorate.core import checkpoint
+from quorate.core.memory import collecting_less_garbage
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.engines.local_training.trainer import CohortTrainer
-from quorate.engines.simulator.event_loop import collecting_less_garbage
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated.client import Client

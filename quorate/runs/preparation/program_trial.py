@@ -175,7 +175,7 @@ def _simulate(
         warnings.catch_warnings(action="ignore"),  # the run gives them
         suppress(Exception),
     ):
-        Simulator(size, rand=training.rand, recorder=commits, _isolates=True).run(start)
+        Simulator(size, rand=training.rand, recorder=commits, isolates=True).run(start)
     return commits
 
 

@@ -6,11 +6,11 @@ import warnings
 
 import pytest
 
+from quorate.core.memory import collecting_less_garbage
 from quorate.engines.simulator.event_loop import (
     EventLoop,
     Future,
     collect_unawaited_warnings,
-    collecting_less_garbage,
     suspended_at,
     track_origins,
 )

@@ -10,8 +10,8 @@ from typing import Any
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
+from quorate.core.memory import collecting_less_garbage
 from quorate.engines import Recorder
-from quorate.engines.simulator.event_loop import collecting_less_garbage
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated.client import make_client
