@@ -142,6 +142,18 @@ def test_a_client_of_today_ends_at_a_server_of_0_9_and_takes_part_after_its_upgr
     assert "rejected" not in federation.read_log("server")
 
 
+def test_a_private_client_spends_nothing_on_a_server_of_0_9(federation):
+    federation.write_recipe(RECIPE | {"privacy": {"example_clip_norm": 1.0, "example_noise_multiplier": 1.0}})
+    federation.serve(OLD, SERVE)
+    federation.assert_refused(TODAY, JOIN)
+    assert not list((federation.folder / "north-home").rglob("privacy.jsonl"))
+
+    federation.serve(TODAY, SERVE)
+    federation.start("north", TODAY, JOIN)
+    assert (federation.finish("north"), federation.finish("server")) == (0, 0)
+    assert (federation.folder / "north-home" / "privacy.jsonl").stat().st_size
+
+
 def test_a_site_keeps_its_home_while_only_it_or_only_its_server_is_upgraded(federation):
     def read_home():
         home = federation.folder / "north-home"

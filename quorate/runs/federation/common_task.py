@@ -35,7 +35,7 @@ from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
 from quorate.runs.federation.private_counts import count_noise_std, count_privacy_charges, describe_shared_columns
-from quorate.runs.federation.run_rules import ask_for_other_rules, read_columns
+from quorate.runs.federation.run_rules import EMPTY_QUESTION, ask_for_other_rules, read_columns
 from quorate.runs.federation.settled_features import require_requested_columns
 from quorate.runs.privacy_ledger import LEDGER, charge_before, ledger_path
 from quorate.runs.recipe.recipe import Recipe, resolve
@@ -460,8 +460,23 @@ async def agree_as_client(
         short = make_counting_recipe(recipe, answer.task["columns"])
         await run(identity, short, home / "columns", data=data, give_up=give_up, log=_discard_log, saves_model=False)
 
+    async def ask_until_answered(question: Question) -> Answer:
+        """Repeat a question until the server answers it."""
+        start = time.monotonic()
+        while (answer := await ask(identity, question, recipe.federation)) is None:
+            silence = time.monotonic() - start
+            if silence >= _SILENT and log_once:  # between two runs, there is none for a moment
+                log_once.pop()("the server can't be reached yet; this client keeps retrying")
+            if give_up is not None and silence >= give_up:
+                raise RunError(f"the server has been unreachable for {give_up:.0f} seconds", "a larger --give-up")
+            await asyncio.sleep(_PAUSE)
+        return answer
+
+    log_once = [log]
     try:
         columns, target = read_columns(recipe, data)
+        if count_privacy_charges(recipe, [str(identity.number)], 1):
+            await ask_until_answered(EMPTY_QUESTION)  # so that nothing is spent on a server of another protocol
         charge()
         shared = gate.release_columns(columns, target, partial(describe_shared_columns, recipe, columns, target))
     except DataError:
@@ -475,19 +490,9 @@ async def agree_as_client(
         raise
     own = tuple(each.model_dump(mode="json", exclude_defaults=True) for each in shared)
     question, site = Question(own=own), recipe.tables["task"].get("site", "site.toml")
-    last, counted, left_out, log_once = time.monotonic(), None, "", [log]
+    counted, left_out = None, ""
     while True:
-        answer = await ask(identity, question, recipe.federation)
-        if answer is None:
-            if time.monotonic() - last >= _SILENT:  # between two runs, there is none for a moment
-                for say in log_once:
-                    say("the server can't be reached yet; this client keeps retrying")
-                log_once.clear()
-            if give_up is not None and time.monotonic() - last >= give_up:
-                raise RunError(f"the server has been unreachable for {give_up:.0f} seconds", "a larger --give-up")
-            await asyncio.sleep(_PAUSE)
-            continue
-        last = time.monotonic()
+        answer = await ask_until_answered(question)
         if answer.state == "settled":
             if "features" not in answer.task:
                 raise RecipeError("the server's task has no columns to agree on", "join with the server's recipe")
@@ -532,7 +537,6 @@ async def agree_as_client(
             charge()
             with suppress(ClientRejected):  # the others have gone on meanwhile
                 await count(answer)
-            last = time.monotonic()
         else:
             await asyncio.sleep(_PAUSE)
 

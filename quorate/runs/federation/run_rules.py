@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 RELOADING = "the run began with an earlier release; this client loads its data again by that release's rules"
+EMPTY_QUESTION = Question(own=(), compared=Compared(why="", ends=True))
+"""A question that tells nothing about the data, and does not count as taking part."""
 _STARTING = 20.0  # seconds that a server may need if it is started together with its clients
 _PAUSE = 0.3  # seconds between two questions
 
@@ -84,11 +86,10 @@ async def ask_for_other_rules(
     if all(_summarize_columns(recipe, data, earlier) == own for earlier in (RULES_OF_0_3, RULES_OF_0_9)):
         return None
     deadline = time.monotonic() + (_STARTING if give_up is None else min(_STARTING, give_up))
-    question = Question(own=(), compared=Compared(why="", ends=True))  # which does not count as taking part
-    answer = await ask(identity, question, recipe.federation)
+    answer = await ask(identity, EMPTY_QUESTION, recipe.federation)
     while answer is None and time.monotonic() < deadline:
         await asyncio.sleep(_PAUSE)
-        answer = await ask(identity, question, recipe.federation)
+        answer = await ask(identity, EMPTY_QUESTION, recipe.federation)
     if answer is None or answer.state != "settled":
         return None
     rules = ReleaseRules.from_names(answer.rules)

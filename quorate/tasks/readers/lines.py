@@ -78,7 +78,7 @@ def bad_line(path: Path, number: int, wrong: str) -> DataError:
 
 def excerpt(text: str) -> str:
     """Return the start of a text from a file in printable form, without control characters."""
-    return f"`{ascii(text[:40])[1:-1]}`" if text else "nothing"
+    return f"`{repr(text[:40])[1:-1]}`" if text else "nothing"
 
 
 def refuse_other_formats(path: Path, start: bytes) -> None:
