@@ -33,9 +33,9 @@ from benchmarks.support.figures import data_folder, figure, quartiles, run, skip
 from quorate.core.jsonl import read_lines
 from quorate.runs import run as runs
 from quorate.runs import run_folder
-from quorate.runs.federation import local
 from quorate.runs.flower.project import write_app
 from quorate.runs.recipe.recipe import Recipe, load
+from quorate.runs.run import begin
 
 HERE = Path(__file__).parent
 BIN = Path(sys.executable).parent
@@ -201,7 +201,7 @@ def main() -> None:
         where = Path(name)
         simulated = runs.simulate(recipe, CLIENTS, where / "simulated", data)
         found = on_flower(where, recipe, data, given.kill)
-        own = local.run_locally(recipe, where / "own", data)
+        own = begin(recipe, "federation", recipe.workers, where / "own", data)
         own_rounds = seconds_a_round(where / "own")
     contenders = (
         ("Flower", found.pop("seconds a round"), found.pop("result"), found),

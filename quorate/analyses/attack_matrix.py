@@ -18,9 +18,10 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from quorate.analyses.cache_key import compute_keys, is_unchanged, map_recorded
+from quorate.analyses.cache_key import compute_keys, map_recorded
 from quorate.analyses.part_store import PartStore
 from quorate.analyses.runs import run_temporarily
+from quorate.analyses.used_files import is_unchanged
 from quorate.attacks import Attack
 from quorate.attacks.backdoor import Backdoor
 from quorate.core import registry

@@ -44,7 +44,6 @@ from torch.nn.parameter import is_lazy
 from quorate.analyses.experiments import workers
 from quorate.analyses.object_digest import Unidentified, digest_object
 from quorate.analyses.used_files import digest_path, list_changed, record_files, remember_files, remember_loaded
-from quorate.analyses.used_files import is_unchanged as is_unchanged
 from quorate.core import global_generators, registry
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.library_files import PACKAGE, list_site_folders

@@ -19,20 +19,14 @@ from torch.distributed import FileStore  # type: ignore[attr-defined]
 
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.files import write_atomically, write_json
+from quorate.core.free_memory import free_memory
 from quorate.engines.processes.gpus import destroy_process_group, own_device
 from quorate.engines.processes.launcher import launch
 from quorate.engines.processes.link_benchmark import gather_numbers, message_overhead
 from quorate.engines.processes.link_rates import Link, gather, measure_links
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
-from quorate.runs.machine_speed import (
-    PowerMeter,
-    encoding_factor,
-    free_memory,
-    make_gradient_step,
-    power,
-    seconds_per_sample,
-)
+from quorate.runs.machine_speed import PowerMeter, encoding_factor, make_gradient_step, power, seconds_per_sample
 from quorate.runs.recipe.cluster_text import Machine, cluster_text
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training

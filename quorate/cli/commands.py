@@ -82,13 +82,6 @@ def application(*names: str, completion: bool = False) -> typer.Typer:
     return made
 
 
-def __getattr__(name: str) -> Any:
-    """Build `app`, the typer application with all commands, when it is accessed."""
-    if name == "app":
-        return application()
-    raise AttributeError(f"module `{__name__}` has no attribute `{name}`")
-
-
 def main() -> None:
     """Run one command; modules in the working directory can be named in recipes."""
     for stream in (sys.stdout, sys.stderr):

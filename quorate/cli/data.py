@@ -103,7 +103,8 @@ def _show_table(file: Path, write: bool, sheet: str, encoding: str, as_json: boo
     import tomli_w
 
     from quorate.tasks.columns.description import describe_column, site_file
-    from quorate.tasks.columns.tables import SITE, read_rows, site_settings
+    from quorate.tasks.columns.site_files import read_site_file
+    from quorate.tasks.columns.tables import SITE, read_rows
 
     folder, rows = file.parent, read_rows(file.parent, file.name, sheet, encoding)
     found = [describe_column(each) for each in rows.columns.values()]
@@ -119,7 +120,7 @@ def _show_table(file: Path, write: bool, sheet: str, encoding: str, as_json: boo
         where = folder / SITE
         if where.exists():
             raise RunError(f"`{where}` exists already", "correct it, or delete it and type the command again")
-        content = tomli_w.dumps(site_file(rows.columns.values(), site_settings(folder)))
+        content = tomli_w.dumps(site_file(rows.columns.values(), read_site_file(folder / SITE)))
         write_atomically(where, content.encode())
         out_console.print(
             f"written: {where}; correct what is wrong, and check with: quorate data {quote_path(file)}", markup=False

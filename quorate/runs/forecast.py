@@ -87,14 +87,6 @@ class Checked(NamedTuple):
         return [*self.lines, *memory, *(("warning", each) for each in self.shortages)]
 
 
-def summary(recipe: Recipe, data: Path | None = None) -> list[tuple[str, str]]:
-    """Return (label, text) lines on a recipe's run, as `quorate check` prints them; see `check_run`."""
-    checked = check_run(recipe, data)
-    if checked.refusal is not None:
-        raise checked.refusal
-    return checked.describe()
-
-
 def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
     """Forecast a run's memory and, if its simulation fits on this machine, also check the task and forecast its time.
 

@@ -10,7 +10,6 @@ from typing import Literal
 import torch
 
 from quorate.core.energy_settings import Power
-from quorate.core.free_memory import free_memory as free_memory
 from quorate.exchange.codec_candidates import measure_codec_cost
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs.error_feedback import ErrorFeedback

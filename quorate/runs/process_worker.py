@@ -108,7 +108,7 @@ def work(
 
 def _limit_memory(training: Training, rank: int, ranks_here: int) -> None:
     """Set this rank's memory limit from its machine's free memory, so that it splits gradients into parts if needed."""
-    from quorate.runs.machine_speed import free_memory
+    from quorate.core.free_memory import free_memory
 
     device = training.initial().device
     free = free_memory(device)

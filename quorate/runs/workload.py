@@ -138,7 +138,7 @@ class Workload:
         """
 
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
-        """Simulate the first step as a run does, to see whether it can begin; see `quorate.runs.forecast.summary`."""
+        """Simulate the first step as a run does, to see whether it can begin; see `quorate.runs.forecast.check_run`."""
 
     def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[str]:
         """Try the model on batches of sizes that the first step may not have, and return a warning for each failure."""

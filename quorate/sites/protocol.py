@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import grpc
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
@@ -42,7 +42,6 @@ _WHY = 2000  # characters of a reason; a longer one is cut
 _MORE = 10.0  # seconds for the way of an answer
 
 Id = Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]
-Model = TypeVar("Model", bound=BaseModel)
 
 
 def digest_deposit(deposit: str) -> str:

@@ -15,8 +15,9 @@ import numpy as np
 from quorate.core.settings import StudySettings
 from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic, late_entry, survival
 from quorate.statistics.base import Renamed, add_prefix
-from quorate.statistics.cohort_counts import LEFT_OUT, MOST_OUTCOMES, CohortCells, CohortSums, Layout
+from quorate.statistics.cohort_counts import CohortCells, CohortSums, Layout
 from quorate.statistics.cohort_groups import PREFIX, Grouping, find_grouping
+from quorate.statistics.cohort_layout import LEFT_OUT, MOST_OUTCOMES
 from quorate.statistics.log_rank import LogRankSums, compare_curves, describe_test
 from quorate.statistics.quartiles import CountsBelow, choose_variables, find_quartiles
 from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, SurvivalCurve

@@ -7,10 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Shapes
-from quorate.statistics.cohort_layout import LEFT_OUT as LEFT_OUT
-from quorate.statistics.cohort_layout import MOST_OUTCOMES as MOST_OUTCOMES
 from quorate.statistics.cohort_layout import Layout as Layout
-from quorate.statistics.cohort_layout import join_records as join_records
 from quorate.statistics.cohort_layout import weigh_people as weigh_people
 from quorate.statistics.disclosure.answers.cohort_rows import (
     BUCKETS,

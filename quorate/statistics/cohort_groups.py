@@ -10,7 +10,8 @@ import numpy as np
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
 from quorate.statistics import Site, survival
-from quorate.statistics.cohort_counts import MOST_OUTCOMES, Layout
+from quorate.statistics.cohort_counts import Layout
+from quorate.statistics.cohort_layout import MOST_OUTCOMES
 from quorate.tasks.records import Records, Schema
 
 PREFIX = "by_group."

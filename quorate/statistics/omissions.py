@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from quorate.core.settings import StudySettings
 from quorate.statistics import Disclosure
 from quorate.statistics.advice import locate_min_cell
-from quorate.statistics.cohort_counts import LEFT_OUT
+from quorate.statistics.cohort_layout import LEFT_OUT
 from quorate.statistics.inputs.recoding import Recoding
 from quorate.statistics.regression.labels import list_names
 from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, Regression, Study, SurvivalCurve

@@ -9,7 +9,7 @@ import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics.base import SingleQuery
-from quorate.statistics.cohort_counts import LEFT_OUT
+from quorate.statistics.cohort_layout import LEFT_OUT
 from quorate.statistics.disclosure.answers.gate import GatedStatistic
 from quorate.statistics.disclosure.answers.left_out import Exclusions, ExclusionsView
 from quorate.statistics.results import Cohort, Exclusion

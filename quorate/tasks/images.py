@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
@@ -32,9 +32,7 @@ from quorate.tasks.data_gate.gate import get_gate
 from quorate.tasks.models import own_model
 from quorate.tasks.vision.pixel_range import check_range
 from quorate.tasks.vision.reading import Reader, read_images
-from quorate.tasks.vision.transforms import DEVIATION as DEVIATION
-from quorate.tasks.vision.transforms import MEAN as MEAN
-from quorate.tasks.vision.transforms import Processed, Squares, Transform
+from quorate.tasks.vision.transforms import DEVIATION, MEAN, Processed, Squares, Transform
 
 SUFFIXES = (".jpg", ".jpeg", ".png", ".gif", ".bmp", ".webp", ".tif", ".tiff")
 _SIZE = 64  # pixels, by default
@@ -230,20 +228,6 @@ def _load_labelled_images(
     if gate is not None and not gate.rules.person:  # several rows of a table may name the same image
         return answer, found.set_origins(gate.number_files([paths[place] for place in kept.tolist()])), notes, reader
     return answer, found.set_origins(files.labels.origins, places[kept]), notes, reader
-
-
-def read_image(path: Path, size: int, colours: Colours, pixel_range: Sequence[float] = ()) -> Tensor | str:
-    """Read one image as a tensor (channels, size, size), without an image processor; on failure, return the reason.
-
-    Args:
-        pixel_range: the values of black and white, as in `images`; (): reduce the image to 8 bits by the range of its
-            type.
-
-    Raises:
-        DataError: if it is within the limit of pixels, but can't be decoded in this machine's memory.
-    """
-    squares = Squares(size, 3 if colours == "colour" else 1)
-    return Reader(squares, colours == "grey", check_range(pixel_range), is_old=not pixel_range).read(path)
 
 
 def _build_model(model: str, channels: int, size: int, classes: int, folder: Path) -> nn.Module:

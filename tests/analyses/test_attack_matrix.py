@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from quorate.analyses import attack_matrix
 from quorate.analyses import attack_report as drawing
 from quorate.attacks import is_client_attack
-from quorate.cli.commands import app
+from quorate.cli.commands import application
 from quorate.core import registry
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.exchange.aggregators import is_robust
@@ -108,14 +108,14 @@ def test_the_command_prints_a_table_and_writes_a_report(tmp_path):
     path = tmp_path / "tried.toml"
     path.write_text(RECIPE)
     words = ["attack", str(path), "--attack", "sign_flip", "--defence", "median", "--partition", "iid", "--seeds", "1"]
-    done = CliRunner().invoke(app, [*words, "--out", str(tmp_path / "out"), "--processes", "1"])
+    done = CliRunner().invoke(application(), [*words, "--out", str(tmp_path / "out"), "--processes", "1"])
     assert done.exit_code == 0, done.output
     assert "sign_flip" in done.output
     assert "worst of all" in done.output
     assert "`mean` weights workers by their numbers of samples" in " ".join(done.output.split())
     page = (tmp_path / "out" / "attacks.html").read_text()
     assert "2 of 6 workers are malicious" in page
-    done = CliRunner().invoke(app, [*words, "--out", str(tmp_path / "out"), "--processes", "1", "--json"])
+    done = CliRunner().invoke(application(), [*words, "--out", str(tmp_path / "out"), "--processes", "1", "--json"])
     tables = json.loads(done.stdout)["tables"]
     assert {"median", "mean"} < tables["iid"]["sign_flip"].keys()
 
@@ -171,7 +171,7 @@ def regression(tmp_path):
     (tmp_path / "own.toml").write_text(REGRESSION)
     words = ["attack", str(tmp_path / "own.toml"), "--out", str(tmp_path / "out"), "--processes", "1"]
     words += ["--attack", "reversed_gradient", "--defence", "median", "--partition", "iid"]
-    return lambda *more: CliRunner().invoke(app, [*words, *more])
+    return lambda *more: CliRunner().invoke(application(), [*words, *more])
 
 
 @pytest.mark.slow

@@ -55,9 +55,10 @@ def test_no_sum_leaves_wherever_a_negative_count_is(statistic, place):
         site = replace(make_site(), test=table)
     elif place == "filtered":
         site = replace(make_site(), read_unfiltered=lambda: table)
-    assert statistic(POISSON, Models()).find_support(site, AT_ZERO).has_negative_count
+    view = statistic(POISSON, Models())._view
+    assert view.count_support(site, view.read(site, AT_ZERO)).has_negative_count
     table.target[0] = 0
-    assert not statistic(POISSON, Models()).find_support(site, AT_ZERO).has_negative_count
+    assert not view.count_support(site, view.read(site, AT_ZERO)).has_negative_count
 
 
 @pytest.mark.parametrize(("outcome", "waits"), [("y", False), ("I(y / 2)", False), ("I(90 - y)", True)])

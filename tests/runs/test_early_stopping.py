@@ -16,13 +16,13 @@ from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.early_stopping import BestModel, TrainingEnded, make_best_model
 from quorate.runs.engines.elastic import Elastic
-from quorate.runs.forecast import summary
 from quorate.runs.recipe.given import build_recipe_source
 from quorate.runs.recipe.recipe import load, resolve
 from quorate.runs.report import run_record, table
 from quorate.tasks import Data, Task, accuracy
 from quorate.tasks.data.validation import hold_out
 from tests.commands import metrics, write_recipe
+from tests.runs.check_lines import summary
 
 pytestmark = pytest.mark.usefixtures("without_reports")
 

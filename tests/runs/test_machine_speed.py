@@ -6,11 +6,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from quorate.core.free_memory import free_memory
 from quorate.exchange.codec_choice import CodecCost
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.runs import machine_speed
 from quorate.runs.costs.energy_counters import EnergyCounters
-from quorate.runs.machine_speed import PowerMeter, free_memory, make_gradient_step, power, seconds_per_sample
+from quorate.runs.machine_speed import PowerMeter, make_gradient_step, power, seconds_per_sample
 from quorate.runs.recipe.recipe import load
 from tests.runs.costs.powercap import write_zone
 

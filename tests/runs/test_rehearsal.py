@@ -7,10 +7,10 @@ import torch
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.runs.forecast import summary
 from quorate.runs.recipe.recipe import resolve
 from quorate.runs.run import simulate
 from quorate.runs.workloads.federated import Federated
+from tests.runs.check_lines import summary
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_reports")]
 

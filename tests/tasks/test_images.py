@@ -13,7 +13,9 @@ from PIL import Image
 import quorate
 from quorate.core.errors import DataError
 from quorate.runs.report.page import write_report
-from quorate.tasks.images import images, read_image
+from quorate.tasks.images import images
+from quorate.tasks.vision.reading import Reader
+from quorate.tasks.vision.transforms import Squares
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 # Loaded by path, because Opacus installs a package that is also called `examples`.
@@ -54,6 +56,10 @@ def test_folders_and_tables_name_the_classes(folder):
         red = task.train.x[:, 0].mean(dim=(1, 2)) > task.train.x[:, 2].mean(dim=(1, 2))
         assert torch.equal(red.long(), task.train.y)
         assert task.model()(task.test.x).shape == (6, 2)
+
+
+def read_image(path, size, colours):
+    return Reader(Squares(size, 3 if colours == "colour" else 1), colours == "grey", is_old=True).read(path)
 
 
 def test_images_are_cut_in_the_middle_and_can_be_grey(tmp_path):

@@ -8,11 +8,11 @@ from torch import nn
 
 from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
-from quorate.runs.forecast import summary
 from quorate.runs.run import resume, simulate
 from quorate.training.own_optimizer import OwnOptimizer
 from tests.commands import stop_at
 from tests.conformance.recipes.drawing import build_recipe, make_plain_tables
+from tests.runs.check_lines import summary
 from tests.tiny import randn
 
 FIRST = 8 * 6 + 6  # entries of the first layer

@@ -14,7 +14,6 @@ import quorate
 from quorate.core.errors import QuorateError
 from quorate.core.memory import stand_in_for_larger
 from quorate.core.prng import Rand
-from quorate.runs import forecast
 from quorate.runs.recipe.given import build_recipe
 from quorate.runs.self_check import run_self_check
 from quorate.tasks import Data, Task
@@ -22,6 +21,7 @@ from quorate.tasks.partitions.iid import iid
 from quorate.training.allocations import Allocations
 from quorate.training.training import Training
 from quorate.training.trial_pass import isolate
+from tests.runs.check_lines import summary
 
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 
@@ -204,7 +204,7 @@ RUNS = {
 def test_counting_model_and_loss_train_as_in_a_plain_loop(name, tmp_path):
     workers, kinds, tables = RUNS[name]
     task = Task(partial(make_model, kinds), CountingLoss(kinds), DATA, DATA)
-    forecast.summary(build_recipe(task, tables | {"workers": workers}))  # `check` uses the same loss
+    summary(build_recipe(task, tables | {"workers": workers}))  # `check` uses the same loss
     run = quorate.run(task, simulate=workers, out=tmp_path / "run", **tables)
     torch.testing.assert_close(run.model.state_dict(), train_plainly(make_model(kinds), CountingLoss(kinds)))
 

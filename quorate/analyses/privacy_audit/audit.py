@@ -24,7 +24,7 @@ from quorate.analyses.privacy_audit.run_views import PEER, RunViews, _prepare, r
 from quorate.analyses.runs import run_temporarily
 from quorate.analyses.used_files import is_unchanged, record_files
 from quorate.runs import final_model
-from quorate.runs.federation.checks.description import expected_epsilon
+from quorate.runs.federation.checks.expected_privacy import expected_epsilon
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 

@@ -35,6 +35,7 @@ from quorate.cli.machine_check.report import describe_error
 from quorate.core.devices import count_gpus
 from quorate.core.errors import QuorateWarning, RunError
 from quorate.core.files import write_json
+from quorate.core.free_memory import free_memory
 from quorate.core.parent_process import end_with_parent
 from quorate.core.torchrun import under_torchrun
 from quorate.engines.processes.gpus import choose_gpu, destroy_process_group
@@ -44,7 +45,6 @@ from quorate.engines.processes.machine_node import describe_machine
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
 from quorate.network.serialization import load_tree, save_tree
-from quorate.runs.machine_speed import free_memory
 from quorate.training.own_state import pack_state, unpack_state
 
 STACK_SIGNAL = signal.SIGUSR1

@@ -15,7 +15,7 @@ from quorate.network.identity import client_registry
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
-from quorate.runs.federation.handshake import Log, log_to_stderr
+from quorate.runs.federation.handshake import log_to_stderr
 from quorate.runs.federation.operators import Ports
 from quorate.runs.federation.relayed import relayed_server
 from quorate.runs.federation.server import notify_absent_clients
@@ -70,7 +70,7 @@ def list_participations(runs: Path, identity: Path) -> list[dict[str, Any]]:
     return found
 
 
-def inform_clients(where: Path, log: Log = log_to_stderr) -> None:
+def inform_clients(where: Path) -> None:
     """Serve a finished run once more to tell waiting clients that it is over, including clients that restarted.
 
     This takes `reconnect_grace` seconds, or less if all clients that took part connect before. Runs without clients on
@@ -91,6 +91,6 @@ def inform_clients(where: Path, log: Log = log_to_stderr) -> None:
     address = ports.resolve_addresses(server)[0]
     with run_folder.lock_folder(where):
         if recipe.plan(recipe.workers).federated:
-            run_until_signal(notify_absent_clients(where, recipe, server, address, log, started_again=True))
+            run_until_signal(notify_absent_clients(where, recipe, server, address, log_to_stderr, started_again=True))
         else:
-            run_until_signal(relayed_server.notify_waiting_clients(where, recipe, server, address, log))
+            run_until_signal(relayed_server.notify_waiting_clients(where, recipe, server, address, log_to_stderr))

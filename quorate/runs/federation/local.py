@@ -34,7 +34,7 @@ from quorate.runs.federation import roles
 from quorate.runs.federation.auditor import AuditedClient, run_auditor
 from quorate.runs.federation.auditor_keys import has_auditors, load_auditor_key
 from quorate.runs.federation.client import run_client
-from quorate.runs.federation.operators import ENGINE, Ports
+from quorate.runs.federation.operators import Ports
 from quorate.runs.federation.server import run_server
 from quorate.runs.recipe.given import pack_objects
 from quorate.runs.recipe.recipe import Recipe
@@ -45,24 +45,6 @@ _AUDITOR = "auditor"  # its name, and its folder in that of the run
 _VOLUNTEERS = "quorate.volunteers.server"  # found by name: it stands above `runs`, and resumes its own runs
 _START_SECONDS = 120.0  # at most, until the server listens and its clients are connected
 _POLL_SECONDS = 0.05
-
-
-def resume(
-    where: Path, data: Path | None = None, progress: Progress | None = None, show: bool = False
-) -> dict[str, Any]:
-    """Resume a federation's run as it was started; see `quorate.runs.run.resume`."""
-    from quorate.runs.run import resume
-
-    return resume(where, data, progress, show)
-
-
-def run_locally(
-    recipe: Recipe, out: Path | None = None, data: Path | None = None, show: bool = False
-) -> dict[str, Any]:
-    """Run a federated recipe with server and clients on this machine; see `quorate.runs.run.begin`."""
-    from quorate.runs.run import begin
-
-    return begin(recipe, ENGINE, recipe.workers, out, data, show=show)
 
 
 def resume_server(where: Path, progress: Progress | None = None) -> dict[str, Any]:
@@ -150,7 +132,7 @@ async def _fail_when_client_ends(server: FederationServer) -> None:
 
 
 def run_local_process(where: Path, number: int, private: Path, progress: Progress | None = None) -> None:
-    """Run one process of `run_locally`.
+    """Run one process of a federation on this machine.
 
     Args:
         number: which process to run: a client's number; the number of clients for the server; one more for the auditor.

@@ -19,7 +19,7 @@ import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from quorate.core.errors import DataError, QuorateWarning, RunError
+from quorate.core.errors import DataError, RunError
 from quorate.core.extras import install_command
 from quorate.core.files import write_atomically
 from quorate.core.library_versions import require_supported
@@ -199,17 +199,6 @@ def _describe_input(example: Tensor, sizes: list[int | None]) -> str:
     return f"{str(example.dtype).removeprefix('torch.')} ({', '.join(shape)})"
 
 
-def to_torch_export(final: Final, where: Path) -> Path:
-    """Write a program, (n, ...) -> outputs for any n, which `torch.export.load` reads without Quorate.
-
-    Raises:
-        QuorateError: if the module can't be exported, or the file not be written.
-    """
-    for note in _write_program(final, where, is_onnx=False):
-        warnings.warn(QuorateWarning(note), stacklevel=2)
-    return where
-
-
 def _write_program(final: Final, where: Path, is_onnx: bool) -> list[str]:
     """Write the bare module as a program, and return warnings."""
     if is_onnx:
@@ -248,17 +237,6 @@ def _serialize(program: torch.export.ExportedProgram, metadata: dict[str, str] |
     except Exception as error:
         raise RunError(f"torch.export can't take this model: {short(error)}", "--format safetensors") from error
     return buffer.getvalue()
-
-
-def to_onnx(final: Final, where: Path) -> Path:
-    """Write an ONNX model, (n, ...) -> outputs for any n; the parameters of a large one go to a file beside it.
-
-    Raises:
-        QuorateError: if `onnx` is not installed, the module can't be exported, or the file not be written.
-    """
-    for note in _write_program(final, where, is_onnx=True):
-        warnings.warn(QuorateWarning(note), stacklevel=2)
-    return where
 
 
 def _convert_and_verify(final: Final, module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> Any:

@@ -582,7 +582,7 @@ class Recipe:
         """
         whole: dict[str, Any] = {"seed": self.seed, "workers": self.workers}
         whole |= {kind: table for kind, table in self.tables.items() if table}
-        if "plan" in self.tables["task"] and self._fits_regression:  # at the top, an earlier release refuses it by name
+        if "plan" in self.tables["task"] and self._fits_regression:  # at the top, as in the texts of stored hashes
             whole["task"] = dict(whole["task"])
             whole["plan"] = whole["task"].pop("plan")
         for key in SETTINGS:

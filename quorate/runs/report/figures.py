@@ -466,9 +466,9 @@ def draw_traffic_matrix(trace: Trace) -> Picture:
     return Picture(title, figure, reading, wide=False)
 
 
-def evenly_spaced_indices(n: int, at_most: int = SHOWN) -> list[int]:
-    """Return up to `at_most` evenly spaced indices of range(n), including both ends."""
-    return list(range(n)) if n <= at_most else [round(i * (n - 1) / (at_most - 1)) for i in range(at_most)]
+def evenly_spaced_indices(n: int) -> list[int]:
+    """Return up to `SHOWN` evenly spaced indices of range(n), including both ends."""
+    return list(range(n)) if n <= SHOWN else [round(i * (n - 1) / (SHOWN - 1)) for i in range(SHOWN)]
 
 
 def _worker_bar_chart(trace: Trace, bars: dict[str, tuple[Sequence[float], str]], worth: float, sign: str) -> go.Figure:

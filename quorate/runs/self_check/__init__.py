@@ -33,8 +33,8 @@ from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
 AT_CLIENTS = (
-    "the server runs no self-check: each client of version 0.4 or later compares a local step with plain PyTorch on its"
-    " own samples before it joins"
+    "the server runs no self-check: each client compares a local step with plain PyTorch on its own samples before it"
+    " joins"
 )
 _SAMPLES = 8
 _SEQUENCES = 2  # of tokens, if no path divides the batch: each holds many targets, and a pass over it is expensive
@@ -201,7 +201,7 @@ def _make_trial(recipe: Recipe, size: int, training: Training, among: Tensor | N
 
 def _require_room(training: Any, samples: int) -> None:
     """Raise QuorateError if checking a divided model as a whole would take over a quarter of the free memory."""
-    from quorate.runs.machine_speed import free_memory
+    from quorate.core.free_memory import free_memory
 
     needed = _COPIES * training.layout.numel * training.layout.dtype.itemsize
     needed += samples * sum(training.saved_bytes.values())

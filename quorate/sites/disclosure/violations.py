@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorate.core.errors import QuorateError
 from quorate.core.pinned_weights import read_pinned_digest
 from quorate.federated.private_updates import find_privacy
 from quorate.federated.statistics.catalog import trains_model
@@ -238,8 +237,3 @@ def _is_in(name: str, names: Sequence[str]) -> bool:
 
 UNABLE = "this site can't take part: "
 """Prefix of a refusal that is not caused by a rule, so that the obstacle may pass soon."""
-
-
-def describe_obstacle(error: QuorateError) -> str:
-    """Return the refusal message for an error that keeps a site from taking part although its rules would allow it."""
-    return f"{UNABLE}{error.problem}"

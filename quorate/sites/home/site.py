@@ -332,15 +332,12 @@ class Site:
         old = [each for each in self.trainings() if each.started and not each.accounted]
         return rebuild_entries(old, self.sent_messages(), self.recipe) if old else {}
 
-    def spent_epsilon(self, without: str = "") -> Spent:
+    def spent_epsilon(self) -> Spent:
         """Return the epsilon that the site has spent, at the delta of its rules.
-
-        Args:
-            without: the id of a training that does not count.
 
         Raises:
             DataError: if the account is damaged.
         """
         from quorate.sites.home.account import compute_spent
 
-        return compute_spent((each for each in self.account().values() if each.training != without), self.setup.delta)
+        return compute_spent(self.account().values(), self.setup.delta)

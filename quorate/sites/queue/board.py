@@ -17,7 +17,6 @@ from quorate.sites.queue.entries import now
 _OVER = 50  # trainings of which clients learn why they have ended
 _AWAY = 10.0  # seconds without a report, after which a client is away
 _BRIEFLY = 600.0  # seconds for which a client that is away is expected back
-WILLING = ("accepted", "training")
 
 
 @dataclass

@@ -24,7 +24,7 @@ from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from itertools import chain, count
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import tomli_w
 from pydantic import BaseModel, ConfigDict
@@ -36,7 +36,6 @@ from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
 from quorate.core.pinned_weights import pin_weights
 
-T = TypeVar("T")
 State = Literal["waiting", "running", "finished", "failed", "cancelled"]
 OVER = ("finished", "failed", "cancelled")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,79}")

@@ -12,6 +12,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from quorate.core.auc import compute_binned_auc
 from quorate.statistics import Answers, Arrays, Contribution, Procedure, Shapes
 from quorate.statistics.disclosure.answers import metric_reports
 from quorate.statistics.disclosure.answers.predictions import Evaluated
@@ -21,7 +22,6 @@ from quorate.statistics.evaluation.histogram import (
     MAX_EDGES,
     TOLERANCE,
     Histogram,
-    compute_auc,
     compute_influences,
     find_bins,
     make_auc_interval,
@@ -29,17 +29,10 @@ from quorate.statistics.evaluation.histogram import (
     sum_bins,
 )
 from quorate.statistics.evaluation.intervals import Moments, sum_by_person
-from quorate.statistics.evaluation.slope import (
-    MAX_LOGIT,
-    Line,
-    compute_logits,
-    estimate_slope,
-    fit_line,
-    solve_step,
-    sum_derivatives,
-)
+from quorate.statistics.evaluation.slope import Line, estimate_slope, fit_line, solve_step, sum_derivatives
 from quorate.statistics.evaluation.statistic import EvaluationStatistic, pad
 from quorate.statistics.inputs.predictions import Rows
+from quorate.statistics.logits import MAX_LOGIT, compute_logits
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats
 
@@ -212,7 +205,7 @@ def evaluate_binary(name: str, arguments: Arrays, threshold: float) -> Procedure
     of_people, of_rows = answers.total["squared_influences"]
     design_effect = of_people / of_rows if of_rows > 1e-6 else rows_per_person
     variance = float((counts * compute_influences(counts) ** 2).sum() * design_effect)
-    measures = _estimate_means(moments) | {"auc": _estimate_auc(compute_auc(counts), variance, moments)}
+    measures = _estimate_means(moments) | {"auc": _estimate_auc(compute_binned_auc(counts), variance, moments)}
     if line is not None:
         measures["calibration_slope"] = estimate_slope(line, answers.total["derivatives"], moments.effective_people)
     error = float(histogram.bound_errors().sum())

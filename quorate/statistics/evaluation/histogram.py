@@ -44,18 +44,14 @@ def count_by_class(target: Floats, predicted: Floats, edges: Floats) -> Floats:
     return np.stack([np.bincount(bins, each, len(edges) + 1) for each in (1 - target, target)]).astype(np.float64)
 
 
-def compute_auc(counts: Floats) -> float:
-    """Return the AUC of a histogram (2, bins); NaN unless it has both events and non-events."""
-    return compute_binned_auc(counts)
-
-
 def compute_influences(counts: Floats) -> Floats:
     """Return the influence (2, bins) of a row of each class and bin. Their squares add up to DeLong's variance."""
     totals = counts.sum(axis=1, keepdims=True)
     if totals.min() < 2:
         return np.zeros_like(counts)
     below = (counts.cumsum(axis=1) - counts / 2) / totals
-    influences: Floats = (np.stack([1 - below[1], below[0]]) - compute_auc(counts)) / np.sqrt(totals * (totals - 1))
+    auc = compute_binned_auc(counts)
+    influences: Floats = (np.stack([1 - below[1], below[0]]) - auc) / np.sqrt(totals * (totals - 1))
     return influences
 
 
@@ -63,7 +59,7 @@ def rank_rows(target: Floats, predicted: Floats) -> tuple[float, Floats]:
     """Return the exact AUC of rows, and the influence (n,) of each."""
     edges = np.unique(predicted)
     counts = count_by_class(target, predicted, edges)
-    return compute_auc(counts), compute_influences(counts)[target.astype(np.int64), find_bins(predicted, edges)]
+    return compute_binned_auc(counts), compute_influences(counts)[target.astype(np.int64), find_bins(predicted, edges)]
 
 
 def make_auc_interval(auc: float, std_error: float, people: float) -> Estimate | None:

@@ -12,8 +12,6 @@ import numpy as np
 from scipy import special
 
 from quorate.statistics.evaluation.intervals import make_interval, sum_by_person
-from quorate.statistics.logits import MAX_LOGIT as MAX_LOGIT
-from quorate.statistics.logits import compute_logits as compute_logits
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats, Integers
 

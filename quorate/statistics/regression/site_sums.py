@@ -12,7 +12,6 @@ from quorate.statistics import Arrays, Contribution, Shapes
 from quorate.statistics.disclosure.answers.first_round import FirstRound, FirstRoundView
 from quorate.statistics.disclosure.answers.gate import GatedStatistic
 from quorate.statistics.disclosure.answers.model_rows import ModelRows, ModelView
-from quorate.statistics.disclosure.answers.model_rows import limit_coefficients as limit_coefficients
 from quorate.statistics.inputs.design import Design
 from quorate.statistics.inputs.models import Models
 from quorate.statistics.regression.likelihoods import Derivatives, differentiate_cox, differentiate_glm

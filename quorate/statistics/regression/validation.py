@@ -10,13 +10,13 @@ from scipy.special import expit
 
 from quorate.core.errors import DataError
 from quorate.statistics import Arrays, Procedure, Shapes, Site, Statistic, evaluation, run_locally
+from quorate.statistics.disclosure.answers.model_rows import limit_coefficients
 from quorate.statistics.folds import assign_folds
 from quorate.statistics.inputs.design import Design, Family
 from quorate.statistics.inputs.models import Models
 from quorate.statistics.regression.fit import Fit, FittedModel, build_statistics, fit_regression
 from quorate.statistics.regression.likelihoods import MAX_LOG_MEAN
 from quorate.statistics.regression.newton import invert_information
-from quorate.statistics.regression.site_sums import limit_coefficients
 from quorate.statistics.results import Validation
 from quorate.tasks.records import Floats, Integers, Records, Schema, Variable
 

@@ -12,7 +12,7 @@ import numpy as np
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, cohort
 from quorate.statistics.base import SingleQuery
-from quorate.statistics.cohort_counts import join_records
+from quorate.statistics.cohort_layout import join_records
 from quorate.statistics.screening.procedure import Screening
 from quorate.statistics.suppression import CellRule
 from quorate.tasks.people.counting import count_people_in

@@ -34,15 +34,6 @@ from quorate.tasks.readers import find, require_folder
 from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 
 
-def site_settings(data: Path, name: str = SITE) -> dict[str, ColumnSettings]:
-    """Read the data folder's `site.toml`, and return the column settings by shared name; {} if there is none.
-
-    Raises:
-        QuorateError: if it is not valid, or has an unknown key.
-    """
-    return read_site_file(data / name)
-
-
 def find_mapping(data: Path, path: Path, site: str = SITE) -> SiteMapping:
     """Return the column settings for a table, from the settings files in its folder and the folders above it.
 

@@ -99,7 +99,7 @@ def deviations(
         others = np.maximum(all_sites - mine, 0)
         if min(mine.sum(), others.sum()) >= _LEAST_ROWS:
             if each.kind == "category":
-                differences = _compare_categories(columns[each.name], each, mine, others, where)
+                differences = _compare_categories(each, mine, others, where)
             else:
                 differences = _compare_numbers(columns[each.name], exact[each.name], each, mine, others, where)
             found += islice(differences, 1)
@@ -229,9 +229,7 @@ def _compare_numbers(
         yield Difference(public, problem, setting_hint(how, name, where), "odd")
 
 
-def _compare_categories(
-    column: Column, agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str
-) -> Iterator[Difference]:
+def _compare_categories(agreed: SharedColumn, mine: np.ndarray, others: np.ndarray, where: str) -> Iterator[Difference]:
     """Yield how a categorical column differs from other sites': categories only this site has, or a single value."""
     if min(mine[:-1].sum(), others[:-1].sum()) < _LEAST_ROWS:
         return

@@ -115,9 +115,9 @@ class LanguageModel(nn.Module, ABC):
             found.append(padding[pair])
         return torch.cat(found).view(len(x), length) if found else x.new_zeros(0, length, dtype=torch.float32)
 
-    def use_plain_path(self, reason: str = "packed documents gave another loss or gradient than each alone") -> None:
+    def use_plain_path(self) -> None:
         """Make `forward` call the model on each document alone from now on."""
-        self._plain_reason = reason
+        self._plain_reason = "packed documents gave another loss or gradient than each alone"
 
     @property
     def path_note(self) -> str | None:

@@ -18,7 +18,6 @@ from quorate.tasks.readers import DAMAGED, LIMIT
 from quorate.tasks.readers.lines import bad_line, excerpt
 from quorate.tasks.readers.tables import MISSING, bad_cell, plain_number, read_table
 
-NUMBERS = ("age", "fnlwgt", "education-num", "capital-gain", "capital-loss", "hours-per-week")
 CATEGORIES: dict[str, tuple[str, ...]] = {
     name: tuple(values.split())
     for name, values in {

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 import quorate
 from quorate.analyses.privacy_audit import audit as auditing
 from quorate.analyses.privacy_audit import comparison
-from quorate.cli.commands import app
+from quorate.cli.commands import application
 from quorate.core.errors import RunError
 from tests.federated_runs import write_federated
 
@@ -26,7 +26,7 @@ def recipe(tmp_path, monkeypatch):
 
 
 def command(*words):
-    found = CliRunner().invoke(app, ["audit", *map(str, words)], catch_exceptions=False)
+    found = CliRunner().invoke(application(), ["audit", *map(str, words)], catch_exceptions=False)
     assert found.exit_code == 0
     return found.stdout
 

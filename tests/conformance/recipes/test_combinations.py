@@ -14,12 +14,12 @@ import pytest
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.runs import run_folder
-from quorate.runs.forecast import summary
 from quorate.runs.preparation.component_trial import find_uncalled
 from quorate.runs.preparation.setting_checks import find_idle
 from quorate.runs.run import resume, simulate
 from tests.commands import metrics, stop_at
 from tests.conformance.recipes.drawing import PROGRAMS, build_recipe, draw_recipe, list_variants, make_plain_tables
+from tests.runs.check_lines import summary
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")]
 

@@ -26,7 +26,6 @@ from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.program_traits import get_traits
 from quorate.programs import Plan
 from quorate.runs import run_folder
-from quorate.runs.forecast import summary
 from quorate.runs.recipe.schema import component_arguments
 from quorate.runs.run import simulate
 from tests.commands import metrics
@@ -34,6 +33,7 @@ from tests.conformance.recipes.drawing import Tables, build_recipe, list_variant
 from tests.conformance.settings import tasks
 from tests.conformance.settings.plain_loop import PlainLoop, flatten
 from tests.conformance.settings.tasks import BATCH
+from tests.runs.check_lines import summary
 
 TASKS = tasks.__name__
 STEPS = 4

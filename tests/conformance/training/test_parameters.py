@@ -14,10 +14,10 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError
-from quorate.runs.forecast import summary
 from quorate.runs.recipe.given import build_recipe
 from tests.conformance.training import parameter_models as models
 from tests.forked import as_torchrun
+from tests.runs.check_lines import summary
 
 pytestmark = pytest.mark.integration
 

@@ -15,10 +15,11 @@ import quorate
 from quorate.analyses.privacy_audit import run_views
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.federated.algorithms.fed_prox import FedProx
-from quorate.runs import forecast, run
+from quorate.runs import run
 from quorate.runs.recipe import recipe
 from quorate.runs.recipe.given import build_recipe
 from tests.commands import call, refusal, stop_at
+from tests.runs.check_lines import summary
 
 
 class UndeclaredProx(FedProx):
@@ -134,7 +135,7 @@ def test_a_resumed_run_is_federated_averaging_by_samples_with_each_clients_state
 )
 def test_other_parts_of_a_recipe_are_checked_and_run(write, tmp_path, text):
     read = recipe.load(write(text))
-    assert "sent" in dict(forecast.summary(read))["forecast"]
+    assert "sent" in dict(summary(read))["forecast"]
     result = run.simulate(read, 3, tmp_path / "run")
     assert 0 <= result["accuracy"] <= 1
     assert "failed" not in run.run_folder.read(tmp_path / "run").get("diagnosis", {})

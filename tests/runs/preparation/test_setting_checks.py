@@ -9,7 +9,6 @@ from quorate.core.errors import RecipeError
 from quorate.core.settings import TrainingSettings
 from quorate.runs import preparation
 from quorate.runs.engines import create_engine
-from quorate.runs.forecast import summary
 from quorate.runs.preparation import component_trial
 from quorate.runs.preparation.setting_checks import refuse_unused
 from quorate.runs.recipe.recipe import SETTINGS
@@ -20,6 +19,7 @@ from quorate.runs.run import resume, simulate
 from quorate.runs.run_folder import read_run_recipe
 from tests.commands import stop_at
 from tests.conformance.recipes.drawing import PROGRAMS, build_recipe, make_plain_tables
+from tests.runs.check_lines import summary
 
 MEDIAN = {"aggregator": {"name": "median", "f": 1}}
 ATTACK = {"attack": {"name": "sign_flip"}}

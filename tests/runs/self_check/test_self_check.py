@@ -12,12 +12,12 @@ from torch.nn import functional
 
 import quorate
 from quorate.core.errors import QuorateWarning
-from quorate.runs import forecast
 from quorate.runs.recipe.given import build_recipe
 from quorate.runs.report import additions, run_record
 from quorate.runs.self_check import SelfCheckError, run_self_check
 from quorate.runs.self_check.hidden_state import UntrainedOriginal
 from quorate.tasks import Data, Task
+from tests.runs.check_lines import summary
 
 GENERATOR = torch.Generator().manual_seed(0)
 X, Y = torch.randn(16, 6, generator=GENERATOR), torch.randint(3, (16,), generator=GENERATOR)
@@ -103,7 +103,7 @@ def test_sample_coupling_loss_warns_with_several_workers_or_dp_sgd():
 def test_a_pipeline_refuses_such_a_loss_and_so_does_check():
     recipe = build_recipe(make_task(loss=coupled_loss), make_tables(PIPELINE, workers=2))
     with pytest.raises(SelfCheckError, match="not a mean over the samples") as raised:
-        forecast.summary(recipe)
+        summary(recipe)
     assert "micro_batches = 1" in raised.value.hint
     assert check(make_task(loss=coupled_loss), 2, program=PIPELINE | {"micro_batches": 1}).findings.equal
     findings = check(make_task(loss=coupled_loss), 2, program=PIPELINE, self_check={"enabled": False}).findings

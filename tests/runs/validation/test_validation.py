@@ -17,11 +17,11 @@ from quorate.federated.client import Client
 from quorate.federated.folds import Fold, FoldRows
 from quorate.federated.validation.fold_server import FoldServer
 from quorate.runs import run_folder
-from quorate.runs.forecast import summary
 from quorate.runs.recipe.recipe import resolve
 from quorate.runs.run import begin, resume, simulate
 from quorate.runs.validation.fold_files import FoldFiles
 from quorate.statistics.results import read_study
+from tests.runs.check_lines import summary
 from tests.runs.validation.tables import make_recipe, write_sites
 
 ALL_CASES = bool(os.environ.get("QUORATE_ALL_CASES"))

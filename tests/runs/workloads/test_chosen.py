@@ -7,10 +7,11 @@ import pytest
 
 from quorate.analyses.advice.costs import forecast_step_costs
 from quorate.analyses.advice.strategies import list_strategies
-from quorate.runs.forecast import forecast, summary
+from quorate.runs.forecast import forecast
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import resume, simulate
 from quorate.runs.workloads.chosen import Chosen
+from tests.runs.check_lines import summary
 
 RECIPE = """
 workers = 2

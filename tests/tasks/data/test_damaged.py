@@ -11,8 +11,8 @@ from torch.utils.data import BatchSampler, DataLoader, Dataset, SequentialSample
 
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.core.prng import Rand
-from quorate.runs import forecast, run_folder
 from quorate.runs import run as runs
+from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import resolve
 from quorate.runs.report.additions import skipped
 from quorate.runs.report.run_record import load
@@ -21,6 +21,7 @@ from quorate.tasks import Data, Task
 from quorate.tasks.data import damaged, readable
 from quorate.tasks.data.damaged import apply_skip_setting, find
 from quorate.tasks.data.samples import Samples
+from tests.runs.check_lines import summary
 from tests.tasks.data.damaged_files import CUT, Files, X, Y
 
 WRONG = {7: CUT, 20: None, 33: (torch.full((4,), torch.nan), 1), 41: (torch.zeros(1), 0)}
@@ -108,7 +109,7 @@ def test_without_skip_samples_are_tried_for_some_seconds(monkeypatch):
 
 @pytest.mark.integration
 def test_damaged_samples_are_listed_before_the_start(tmp_path):
-    for begin in (lambda recipe: runs.simulate(recipe, 3, tmp_path / "run"), forecast.summary):
+    for begin in (lambda recipe: runs.simulate(recipe, 3, tmp_path / "run"), summary):
         with pytest.raises(
             DataError, match=r"3 of 60 training samples can't be read: 3 \(OSError: .*\), 7, 50"
         ) as error:
@@ -133,9 +134,7 @@ def test_a_run_leaves_them_out_and_counts_them(tmp_path, monkeypatch):
     assert "left out: 3 of 60 training samples: 3 (OSError: image file is truncated), 7, 50" in repr(
         Run(tmp_path / "run")
     )
-    assert ("left out", "3 of 60 training samples: 3 (OSError: image file is truncated), 7, 50") in forecast.summary(
-        recipe
-    )
+    assert ("left out", "3 of 60 training samples: 3 (OSError: image file is truncated), 7, 50") in summary(recipe)
     (table,) = skipped.tables(load(tmp_path / "run"))
     assert "<td>3</td><td>60</td><td>3 (OSError: image file is truncated), 7, 50</td>" in table
     monkeypatch.setattr(damaged, "find", None)  # the run's recipe names them, for each process and resumption

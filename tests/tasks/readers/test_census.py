@@ -6,12 +6,13 @@ from hypothesis import strategies as st
 
 from quorate.core.errors import DataError
 from quorate.tasks.readers import census
-from quorate.tasks.readers.census import CATEGORIES, COLUMNS, NUMBERS, read_census
+from quorate.tasks.readers.census import CATEGORIES, COLUMNS, read_census
 from tests.tasks.readers.census_rows import ROW, UNKNOWN
 
 
 def test_every_column_is_a_number_or_a_category():
-    assert sorted(COLUMNS) == sorted([*NUMBERS, *CATEGORIES])
+    numbers = ("age", "fnlwgt", "education-num", "capital-gain", "capital-loss", "hours-per-week")
+    assert sorted(COLUMNS) == sorted([*numbers, *CATEGORIES])
     assert all(len(set(values)) == len(values) for values in CATEGORIES.values())
 
 

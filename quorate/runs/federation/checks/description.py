@@ -9,7 +9,6 @@ from quorate.federated.round_settings import least_samples
 from quorate.runs.federation.checks.deadlines import describe_late_clients
 from quorate.runs.federation.checks.encrypted_proofs import describe_proofs
 from quorate.runs.federation.checks.expected_privacy import describe_client_epsilon, describe_example_epsilon
-from quorate.runs.federation.checks.expected_privacy import expected_epsilon as expected_epsilon
 from quorate.runs.federation.checks.noise_in_model import effects_of_noise
 from quorate.runs.federation.checks.privacy_scope import collect_privacy_warnings, describe_scope
 from quorate.runs.federation.encryption_library import describe_fallback

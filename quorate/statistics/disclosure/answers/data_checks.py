@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate.statistics import Arrays, Shapes, Site
-from quorate.statistics.cohort_counts import join_records
+from quorate.statistics.cohort_layout import join_records
 from quorate.statistics.disclosure.answers.profiles import Profile, Profiler
 from quorate.statistics.disclosure.answers.support import Support
 from quorate.tasks.columns import ByName

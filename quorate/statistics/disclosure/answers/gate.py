@@ -68,8 +68,3 @@ class GatedStatistic(Generic[T]):
         view = self._view
         data = view.read(site, arguments)
         return attach_support(self._summarize(data, arguments), type(view), partial(view.count_support, site, data))
-
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        """Count the people behind the answer to a query."""
-        view = self._view
-        return view.count_support(site, view.read(site, arguments))
