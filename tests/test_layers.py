@@ -513,9 +513,10 @@ def test_a_plain_simulation_loads_few_files(tmp_path):
         f"run.simulate(recipe, 8, Path({str(tmp_path / 'run')!r})); print(*sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    for line, most in zip(
-        done.stdout.splitlines(), (169, 229), strict=True
-    ):  # the second one with the diagnosis and the report
+    empty = {f"quorate/{file}" for file, tree in parse_package().items() if len(tree.body) == 1}  # only a docstring
+    bounds = (161, 216)  # the second one with the diagnosis and the report
+    for line, most in zip(done.stdout.splitlines(), bounds, strict=True):
         loaded = {name for name in line.split() if name.startswith("quorate.")}
-        assert len(loaded) < most, sorted(loaded)
+        with_code = [name for name in loaded if f"{name.replace('.', '/')}/__init__.py" not in empty]
+        assert len(with_code) < most, sorted(with_code)
         assert [name for name in loaded if is_feature(name)] == []

@@ -13,7 +13,7 @@ class ReleaseRules:
 
     Args:
         old_reading: Whether tables are read as up to version 0.3; see `quorate.tasks.readers.old_reading`.
-        old_splits: Whether their rows are split as up to version 0.3; see `quorate.tasks.columns.split_options`.
+        old_splits: Whether their rows are split as up to version 0.3; see `quorate.tasks.common.split_options`.
         before_0_5: Whether the run began with version 0.4 or earlier, in which `held_out` also replaces a table's
             `test = 0.2` that the recipe states. See also `quorate.federated.running_statistics`.
         before_0_6: Whether the run began with version 0.5 or earlier, which reads fewer forms of amounts, and takes a

@@ -27,10 +27,10 @@ from quorate.tasks.columns.derived_choice import compute_extra_decay
 from quorate.tasks.columns.earlier_runs import began_before_0_6
 from quorate.tasks.columns.encoding import Feature, list_surprises
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.split_options import get_split_options
 from quorate.tasks.columns.tables import _describe_reading, find_files, find_trained_mapping
 from quorate.tasks.columns.trained import TrainedColumns, measure_ranges
 from quorate.tasks.common.signature import RANGES, get_fitted
+from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.data.absent import require_wanted
 from quorate.tasks.data.new_rows import Decision
 from quorate.tasks.data_gate import get_gate

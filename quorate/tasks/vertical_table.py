@@ -21,10 +21,10 @@ from quorate.tasks import Task, accuracy
 from quorate.tasks.columns import Table
 from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.split_options import get_split_options, use_split_options
 from quorate.tasks.columns.tables import SITE, find_files, find_mapping, read_columns, read_rows
 from quorate.tasks.columns.trained import TrainedColumns
 from quorate.tasks.common.signature import get_fitted, get_stored_model
+from quorate.tasks.common.split_options import get_split_options, use_split_options
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.data_gate.column_settings import Kind, setting_hint
 from quorate.tasks.readers import LIMIT, find, require_folder

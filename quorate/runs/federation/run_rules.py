@@ -20,7 +20,7 @@ from quorate.engines.grpc.protocol import Compared
 from quorate.engines.grpc.questions import Question, ask
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.recipe.recipe import Recipe
-from quorate.tasks.columns.split_options import get_split_options, use_split_options
+from quorate.tasks.common.split_options import get_split_options, use_split_options
 from quorate.tasks.readers.old_reading import use_old_reading
 
 if TYPE_CHECKING:

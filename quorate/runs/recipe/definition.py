@@ -53,8 +53,8 @@ from quorate.runs.recipe.schema import (
 )
 from quorate.runs.recipe.used_settings import UnusedSetting, find_unused, list_changed
 from quorate.tasks import Task, TaskProperties
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.common.properties import find_properties
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.data.training_facts import TrainingFacts, use_training_facts
 from quorate.tasks.partitions import Partition, with_seed
 from quorate.training.prepared import PreparedTask
@@ -115,7 +115,7 @@ class Recipe:
         old_reading: whether the recipe belongs to a run of version 0.3 or earlier, whose tables are read as they were
             then, whose `fltrust` counts the trusted update, and whose homomorphic encryption uses OpenFHE.
         old_splits: whether the recipe belongs to a run that began before the rows of tables were split by seed and
-            stratum; see `quorate.tasks.columns.split_options.SplitOptions`.
+            stratum; see `quorate.tasks.common.split_options.SplitOptions`.
         is_proven: whether the run has a proof. Its seed then follows from the data, so tables are split with seed 0.
         encryption_library: the library of homomorphic encryption with which a stored run began.
         has_default_cohort: whether the program's `cohort` is a default, which is capped at the number of workers.

@@ -19,8 +19,8 @@ from quorate.tasks import Task
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.site_files import read_site_file
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.columns.tables import SITE, Rows, read_columns
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.data_gate.column_settings import ColumnSettings, Kind
 from quorate.tasks.readers.old_reading import use_old_reading

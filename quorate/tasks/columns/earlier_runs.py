@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.tasks.columns.split_options import get_split_options
+from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.readers.old_reading import is_old_reading
 
 

@@ -23,10 +23,10 @@ from quorate.tasks.columns.earlier_runs import began_before_0_5, began_before_0_
 from quorate.tasks.columns.new_rows import is_reading_new_rows
 from quorate.tasks.columns.order import read_declared_order
 from quorate.tasks.columns.spellings import is_among, is_category, merge_spellings, normalize_cell, normalize_cells
-from quorate.tasks.columns.split_options import get_split_options
 from quorate.tasks.columns.value_labels import apply_labels, format_labels
 from quorate.tasks.columns.variables import join_first, summarize_notes
 from quorate.tasks.columns.written import FIRST_YEAR, mostly_numbers, read_dates, read_numbers
+from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.data_gate.column_settings import ColumnSettings, Kind, suggest_values_setting
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading

@@ -23,9 +23,9 @@ from quorate.tasks.columns.new_rows import LINE, reading_new_rows
 from quorate.tasks.columns.notes import FileNote, HeaderNote
 from quorate.tasks.columns.site_files import SiteMapping, list_site_files, read_site_file
 from quorate.tasks.columns.spellings import merge_spellings
-from quorate.tasks.columns.split_options import get_split_options
 from quorate.tasks.columns.trained import TrainedColumns, list_written_units, warn_of_mixed_units
 from quorate.tasks.columns.written import unambiguous_numbers
+from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.data_gate import DataRefused, get_gate
 from quorate.tasks.data_gate.column_rules import SITE as SITE
 from quorate.tasks.data_gate.column_settings import ColumnSettings, Kind

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
-from quorate.tasks.columns.split_options import get_split_options
+from quorate.tasks.common.split_options import get_split_options
 
 
 def split_indices(samples: int, share: float, name: str = "test") -> tuple[Tensor, Tensor]:

@@ -16,7 +16,7 @@ from quorate.tasks.columns.derived_choice import Distribution, add_derived, drop
 from quorate.tasks.columns.encoding import Feature, _choose_dtype, list_assumptions
 from quorate.tasks.columns.holidays import find_holidays
 from quorate.tasks.columns.notes import CountNote
-from quorate.tasks.columns.split_options import get_split_options
+from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.common.table_facts import TableFacts
 from quorate.tasks.data.absent import absent
 from quorate.tasks.data.stratified import Splitter

@@ -18,8 +18,8 @@ from quorate.tasks.columns.earlier_runs import began_before_0_5, began_before_0_
 from quorate.tasks.columns.encoding import HOLDS, as_text, holds_quantities, lookup_indices
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.notes import CountNote
-from quorate.tasks.columns.split_options import get_split_options, use_split_options
 from quorate.tasks.columns.tables import Rows, keys_as_numbers, read_rows
+from quorate.tasks.common.split_options import get_split_options, use_split_options
 from quorate.tasks.data_gate import DataGate, get_gate
 from quorate.tasks.data_gate.column_settings import Kind, setting_hint
 from quorate.tasks.data_gate.uses import is_key, require_countable

@@ -14,10 +14,10 @@ from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.earlier_runs import began_before_0_6, began_before_0_8, began_before_0_10
 from quorate.tasks.columns.encoding import as_text, lookup_indices
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.columns.tables import Rows
 from quorate.tasks.columns.trained import TrainedColumns, describe_values_outside
 from quorate.tasks.common.signature import ENCODING
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.data.new_rows import NewRows, find_key_column
 from quorate.tasks.data.preprocessing import Preprocessing
 from quorate.tasks.readers.lines import excerpt

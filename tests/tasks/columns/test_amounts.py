@@ -3,8 +3,8 @@
 import polars as pl
 import pytest
 
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.columns.tables import read_rows
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 
 
 def read(folder, cells):

@@ -1,7 +1,7 @@
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from tests.tasks.columns.sample_columns import columns, repeated
 
 

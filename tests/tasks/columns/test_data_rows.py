@@ -3,8 +3,8 @@
 import polars as pl
 import pytest
 
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.columns.tables import read_rows
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.data.new_rows import find_key_column
 
 BODY = "".join(f"{1000 + 7 * row},{20 + row % 9},{'yes' if row % 2 else 'no'}\n" for row in range(40))

@@ -15,8 +15,8 @@ from quorate.runs.recipe.recipe import resolve
 from quorate.serving.private.table_schema import describe_table, read_table
 from quorate.statistics.inputs.design import read_numbers
 from quorate.tasks.columns.shared import SharedColumn, merge_schemas
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.columns.tables import read_rows
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.records import Variable
 from tests.tasks.columns.sample_columns import columns, repeated
 

@@ -4,8 +4,8 @@ import pytest
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns.guard import guard_data
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.columns.tables import read_rows
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.data_gate import DataRules
 
 START = "name,age,ward\nZoë Miller,5,east\nBob Smith,6,west\n"

@@ -11,8 +11,8 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks.columns.encoding import lookup_indices
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
 from quorate.tasks.columns.tables import read_rows
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.streaming.columns import Schema, read_layout
 from quorate.tasks.streaming.parsing import BlockParser
 

@@ -7,7 +7,7 @@ import pytest
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns.files import read
-from quorate.tasks.columns.split_options import SplitOptions, use_split_options
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.readers import texts
 from quorate.tasks.readers.texts import detect_encoding, read_utf8
 
