@@ -613,13 +613,17 @@ def get_source_rank(work: Any) -> int:
 
 
 def count_collectives(site: frozenset[int] = frozenset()) -> int | None:
-    """Return the number of collective calls in all process groups so far; None if a backend does not count them.
+    """Return the number of collective calls in all process groups so far.
+
+    It is None if a backend does not count them, or if there is a group that this process does not belong to.
 
     Args:
         site: Groups that have only these ranks are left out.
     """
     members = _get_c10d()._world.pg_group_ranks
     groups = [group for group, ranks in list(members.items()) if not site.issuperset(ranks)]
+    if torch.distributed.GroupMember.NON_GROUP_MEMBER in groups:
+        return None
     try:
         backends = [each._get_backend(device) for each in groups for device in each._device_types]
         return sum(int(each._get_sequence_number_for_group()) for each in backends)

@@ -17,6 +17,8 @@ from quorate.engines.grpc.protocol import (
     FROM_SERVERS,
     METHOD,
     SERVICE,
+    End,
+    Failed,
     Piece,
     Ready,
     Refusal,
@@ -203,6 +205,12 @@ class ScriptedClient:
         header, blob = reply_to(request, update, **changes)
         await self.send(header)
         await self.send(*piece(header, blob))
+
+    async def decline_requests(self) -> None:
+        """Answer all further requests with a failure until the run ends, or the server would wait for the replies."""
+        while not isinstance(header := await self.receive(MessageHeader), End):
+            if isinstance(header, RequestHeader):
+                await self.send(Failed(id=header.id, why="it can't evaluate"))
 
     async def refusal(self) -> str:
         """Return the reason why the server ends the stream, and "final" if the client must not reconnect."""

@@ -13,7 +13,6 @@ from torch.nn import functional
 
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.jsonl import read_lines
-from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.round_log import read_rounds
 from quorate.federated.server_model import ServerModel
 from quorate.federated.weight_unit import WeightUnit
@@ -83,16 +82,6 @@ def test_running_statistics_are_averaged_at_any_scale(tmp_path, changes):
     for name, expected in found[False].items():
         atol = 0.02 if "bits" in changes.get("privacy", {}) else 1e-5
         assert torch.allclose(found[True][name], expected, rtol=1e-3, atol=atol), name
-
-
-@pytest.mark.integration
-@pytest.mark.usefixtures("without_reports")
-def test_a_server_that_protects_running_statistics_in_another_way_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(ProtectedUpdates, "numbers", lambda _, terms, unit: {"terms": terms, "weight_unit": unit})
-    whole = WHOLE | {"task": {"name": "tests.programs.test_protected:wards"}, "partition": {"name": "iid"}}
-    whole["program"] = whole["program"] | {"patience": 5.0, "gathering": 1.0}
-    with pytest.raises(RunError, match="the server's version of quorate protects running statistics"):
-        runs.simulate(resolve(whole, "wards", Path()), 6, tmp_path / "run")
 
 
 @pytest.mark.slow

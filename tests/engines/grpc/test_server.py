@@ -74,6 +74,8 @@ async def _violate(it: Lab, act) -> str:
     async with ScriptedClient(it, 2) as client:
         await client.connect()
         ended = await act(client, await client.request())
+        if act in (nan, bad_numbers):  # which leave its stream open
+            await client.decline_requests()
         await it.server
     await asyncio.gather(*others)
     return str(ended)
@@ -356,7 +358,7 @@ def test_a_client_that_reconnects_sends_only_the_rest_of_its_reply(tmp_path, ide
                 await client.send(header.model_copy(update={"start": 1000}))
                 await client.send(*piece(header, blob, 1000))
                 assert (await client.receive(RequestState)).state == "accepted"
-                await client.send(Failed(id=(await client.request()).id, why="it can't evaluate"))
+                await client.decline_requests()
                 await asyncio.gather(*others, it.server)
 
     run(main)

@@ -94,6 +94,7 @@ def test_only_known_places_open_files_or_list_folders():
     assert {each for each in found if not each.startswith("data_gate/")} == {
         "data/background_loading.py",  # the source of the main script
         "readers/__init__.py",  # `open_file`, which asks the gate
+        "readers/sniffing.py",  # for the gate itself
         *(
             "readers/npz.py",
             "columns/delimited.py",

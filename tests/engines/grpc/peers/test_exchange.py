@@ -13,7 +13,7 @@ from quorate.engines.grpc import server as grpc_engine
 from quorate.engines.grpc.peers import directory
 from quorate.engines.grpc.peers import port as ports
 from quorate.engines.grpc.peers.protocol import FROM_SERVERS, PORT, Refused
-from quorate.engines.grpc.protocol import Failed, Ready, make_hello
+from quorate.engines.grpc.protocol import Ready, make_hello
 from quorate.network.frames import unframe
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity
@@ -87,7 +87,7 @@ def test_clients_that_report_no_peer_port_take_part(tmp_path):
                 await old.connect()
                 for _ in range(2):
                     await old.reply(await old.request(), torch.zeros(D))
-                await old.send(Failed(id=(await old.request()).id, why="it can't evaluate"))
+                await old.decline_requests()
                 await it.server
             await asyncio.gather(*others)
             status = it.servers[0].status()
