@@ -102,6 +102,8 @@ def repository(tmp_path_factory):
 @pytest.mark.timeout(0)  # each test of the inner pytest has its own limit
 @pytest.mark.parametrize("tests", sorted({tests for name in CHOSEN for tests in find_tests(name)}))
 def test_programs_run_unchanged(repository, tests):
+    if "flower" in tests:
+        pytest.importorskip("flwr", reason="needs Flower's environment: `make flower`")
     command = [sys.executable, "-m", "pytest", "-q", *(f"tests/{each}" for each in tests.split())]
     environment = os.environ | {"PYTHONPATH": str(repository), "QUORATE_ALL_CASES": "0"}
     done = subprocess.run(command, cwd=repository, env=environment, capture_output=True, text=True)

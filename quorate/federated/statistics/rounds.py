@@ -175,7 +175,7 @@ class StatisticsRounds:
                 )
                 raise NoClientsLeft(problem, hint)
             await server.arrivals(ready if ready is not None and len(present) >= self._least else until)
-        self.sites, self._has_begun = present, True
+        self.sites, self._has_begun = list(present), True
         counting_rows = sum(COUNTS_ROWS in server.facts(client) for client in present)
         if counting_rows:
             self.notes.append(
