@@ -16,6 +16,7 @@ from quorate.runs.recipe.recipe import load
 from quorate.runs.result import summary
 from quorate.training.gradient import TaskError
 from tests.commands import RECIPES, write_recipe
+from tests.runs.check_lines import summary as summarize_recipe
 
 pytestmark = pytest.mark.usefixtures("without_reports")
 PRICED = {"price": {"kwh": 0.3, "hour": 1.0, "gb": 0.1}, "watts": {"idle": 5.0, "busy": 50.0}}
@@ -159,7 +160,7 @@ def test_too_long_a_run_is_forecast_without_its_faults():
 def test_unavailable_forecast_states_the_reason(monkeypatch):
     recipe = load(RECIPES / "cifar10_resnet.toml")
     monkeypatch.delenv("QUORATE_DATA", raising=False)
-    ((label, text),) = forecasts.summary(recipe)
+    ((label, text),) = summarize_recipe(recipe)
     assert label == "forecast"
     assert text.startswith("not known, as the task can't be loaded: ")
 
@@ -167,14 +168,14 @@ def test_unavailable_forecast_states_the_reason(monkeypatch):
         raise TaskError("it is too late")
 
     monkeypatch.setattr(forecasts, "forecast", fail)
-    assert forecasts.summary(load(RECIPES / "first_run.toml"))[1] == ("forecast", "not known: it is too late")
+    assert summarize_recipe(load(RECIPES / "first_run.toml"))[1] == ("forecast", "not known: it is too late")
 
 
 def test_what_stops_the_run_stops_the_forecast(tmp_path):
     (tmp_path / "own.py").write_text("def make_optimizer(model):\n    return None\n")
     changes = {"program": {"name": "synchronous_sgd", "steps": 5}, "optimizer": {"name": "own.py:make_optimizer"}}
     with pytest.raises(QuorateError, match="must return an optimizer of torch"):
-        forecasts.summary(load(write_recipe(tmp_path, changes)))
+        summarize_recipe(load(write_recipe(tmp_path, changes)))
 
 
 @pytest.mark.integration
@@ -184,7 +185,7 @@ def test_what_stops_the_run_stops_the_forecast(tmp_path):
 def test_one_machine_alone_may_be_faster(uplink, workers, told, tmp_path):
     program = {"name": "synchronous_sgd", "steps": 5}
     recipe = load(write_recipe(tmp_path, {"workers": workers, "program": program, "cluster": {"uplink": uplink}}))
-    line = next((text for label, text in forecasts.summary(recipe) if "one machine alone" in text), None)
+    line = next((text for label, text in summarize_recipe(recipe) if "one machine alone" in text), None)
     assert (line is not None) == told
     done = runs.simulate(recipe, recipe.workers, tmp_path / "run")
     alone = [each for each in summary(done, run_folder.read(tmp_path / "run")) if "one machine alone" in each]

@@ -44,7 +44,7 @@ HOSTILE = {
     "an unknown age": (ROW.replace("39", "?", 1) + "\n", ": line 1 has `?` as `age`, which is not a whole number"),
     "other digits": (
         ROW.replace("39", "\u0663", 1) + "\n",
-        ": line 1 has `\\u0663` as `age`, which is not a whole number",
+        ": line 1 has `\u0663` as `age`, which is not a whole number",
     ),
     "an endless number": (f"{10**9}{ROW}\n", f": line 1 has `{10**9}39` as `age`, which is not a whole number"),
     "a new category": (ROW.replace("Male", "male") + "\n", ": line 1 has an unknown `sex`: `male`"),

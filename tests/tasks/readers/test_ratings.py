@@ -34,7 +34,7 @@ HOSTILE = {
     "a column more": (f"{GOOD}3,4,5.0,6,7\n", ": line 4 has 5 columns instead of 4: `3,4,5.0,6,7`"),
     "no user": (f"{GOOD},4,5.0,6\n", ": line 4 has nothing as `userId`, which is not a whole number"),
     "a negative user": (f"{GOOD}-3,4,5.0,6\n", ": line 4 has `-3` as `userId`, which is not a whole number"),
-    "other digits": (f"{GOOD}3,\u0664,5.0,6\n", ": line 4 has `\\u0664` as `movieId`, which is not a whole number"),
+    "other digits": (f"{GOOD}3,\u0664,5.0,6\n", ": line 4 has `\u0664` as `movieId`, which is not a whole number"),
     "a huge movie": (f"{GOOD}3,{10**18},5.0,6\n", f": line 4 has `{10**18}` as `movieId`, which is not a whole number"),
     "a text": (f"{GOOD}3,4,good,6\n", ": line 4 has `good` as `rating`, which is not a number of stars"),
     "nan": (f"{GOOD}3,4,nan,6\n", ": line 4 has `nan` as `rating`, which is not a number of stars"),
