@@ -50,7 +50,7 @@ def groups_of_an_elastic_epoch_have_the_bits_of_the_simulator(node: ProcessNode)
     class Membership:
         ports = frozenset[int]()
 
-    view = MembershipView(Epoch(4, 9, (Member("a", "host", 0, 0, "127.0.0.1:1"),), 0), lambda: (0, 0.0), lambda: None)
+    view = MembershipView(Epoch(4, 9, (Member("a", "host", 0, 0, "127.0.0.1:0"),), 0), lambda: (0, 0.0), lambda: None)
     nothing: object = Membership()
     elastic = ElasticNode(nothing, nothing, view, nothing_committed(), nothing, Trace(node.size))  # type: ignore[arg-type]
     assert not elastic.supports_point_to_point
