@@ -45,11 +45,21 @@ class Relay:
         """Start accepting TCP connections on the listening socket, to forward them between the run's machines."""
         self._token, self._machines, self._third = token, frozenset(machines), third
         self._sockets: list[socket.socket] = []
+        self._is_closed = False
+        self._lock = threading.Lock()
         self._serve(listening, self._handle_connection)
+
+    def _close_with_relay(self, connection: socket.socket) -> None:
+        """Close a socket when the relay is closed, or now if that has happened while its request was handled."""
+        with self._lock:
+            self._sockets.append(connection)
+            if not self._is_closed:
+                return
+        self.close()
 
     def _serve(self, listening: socket.socket, answer: Callable[[socket.socket], None]) -> None:
         """Accept connections on a socket in a background thread, and pass each to `answer`."""
-        self._sockets.append(listening)
+        self._close_with_relay(listening)
         threading.Thread(target=_accept, args=(listening, answer), daemon=True).start()
 
     def _handle_connection(self, connection: socket.socket) -> None:
@@ -86,7 +96,10 @@ class Relay:
 
     def close(self) -> None:
         """Accept no more connections."""
-        for each in self._sockets:
+        with self._lock:
+            self._is_closed = True
+            sockets, self._sockets = self._sockets, []
+        for each in sockets:
             with suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)
             each.close()

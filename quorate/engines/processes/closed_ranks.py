@@ -73,7 +73,7 @@ class _Switchboard(Relay):
         if compare_digest(str(token), self._token):
             spares = self._spares[host]
             spare = connection.dup()  # the caller closes the original
-            self._sockets.append(spare)
+            self._close_with_relay(spare)
             spares.put(spare)
 
     def _connect(self, to: Address) -> socket.socket:

@@ -88,3 +88,15 @@ def test_a_rank_that_is_unreachable_but_not_listed_is_named(connect, monkeypatch
 def test_two_machines_with_one_address_are_refused(connect):
     with pytest.raises(RunError, match=r"ranks 1 and 2 are on different machines, but both have the address"):
         connect({1, 2}, (HOSTS[0], HOSTS[1], HOSTS[1]))
+
+
+def test_a_spare_connection_that_arrives_while_the_relay_closes_is_closed():
+    switchboard = closed_ranks._Switchboard(socket.create_server((HOSTS[0], 0)), "token", [HOSTS[2]], 1.0)
+    mine, theirs = socket.socketpair()
+    with theirs:
+        theirs.sendall(json.dumps(["token", HOSTS[2]]).encode() + b"\n")
+        switchboard.close()
+        with mine:
+            switchboard._keep_spare(mine)
+        theirs.settimeout(5)
+        assert theirs.recv(1) == b""
