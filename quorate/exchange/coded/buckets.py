@@ -1,0 +1,254 @@
+"""Codes the gradients of a model in buckets, each of which can leave as soon as the backward pass has computed it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import accumulate
+from math import ceil
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.core.torch_internals import copy_each
+from quorate.exchange.coded.matrices import Matrix, Parts, count_entries
+from quorate.exchange.coded.messages import Format, Records, Section, count_bytes
+from quorate.exchange.coded.rounding import Code, Exact, Normal, Uniform, rotate
+
+EXACT = 32
+BITS = (1, 2, 4, 8, EXACT)
+"""The possible bits for each entry of the bulk. The main axes and vectors add 0.1 to 0.7 bits for each weight."""
+
+_BULK, _STRIPS, _PLAIN, _NUMBERS = range(4)  # the sections, in the order of `Parts`
+_WARM_UP, _WARM_UP_BITS = 4, 4  # the steps in which the axes are still unknown, and their least bits
+_THIN, _SMALL = 4, 1024  # the side and the entries up to which a matrix is coded like a vector
+_SPARSE = 0.25  # the share of used rows below which sending only those takes fewer bytes
+_BUCKETS = 8  # of a model that is neither small nor large
+_SMALLEST_BUCKET = 20_000  # entries; the messages of fewer would mostly consist of TCP's headers
+_LARGEST_BUCKET = 1 << 20  # entries, which bounds the temporary memory
+_SMALLEST_PIECE = 1 << 16  # entries into which a larger matrix is cut, since smaller pieces have fewer main axes
+
+GetTensor = Callable[[int], Tensor | None]
+"""Returns the dense tensor for a parameter's position; None stands for zeros, or for a tensor that is not needed."""
+
+
+class Piece(NamedTuple):
+    """Some rows of the parameter at a position; all of a vector's entries are rows."""
+
+    position: int
+    rows: range
+    columns: int
+    is_matrix: bool
+
+    @property
+    def entries(self) -> int:
+        """The number of its entries."""
+        return len(self.rows) * self.columns
+
+    def select(self, tensor: Tensor) -> Tensor:
+        """Return a view of this piece in a tensor with the parameter's shape."""
+        if not tensor.dim() or len(tensor) == len(self.rows):
+            return tensor
+        return tensor[self.rows.start : self.rows.stop]
+
+
+def has_sparse_rows(gradient: Tensor | None) -> bool:
+    """Return whether a gradient is zero in most rows, as that of a large embedding is."""
+    if gradient is None or gradient.is_sparse:
+        return gradient is not None
+    if gradient.dim() < 2 or not gradient.numel():
+        return False
+    return 0 < int(gradient.flatten(1).any(1).sum()) < _SPARSE * len(gradient)
+
+
+def _choose_codes(bits: int, dtype: torch.dtype) -> tuple[Code, ...]:
+    """Return the code of each section."""
+    if bits == EXACT:
+        return (Exact(256, dtype),) * 3 + (Exact(4, dtype),)
+    if bits > _WARM_UP_BITS:
+        return (Uniform(64, bits),) * 3 + (Exact(4, torch.float32),)
+    strips = Normal(64, min(5, bits + 2), is_unbiased=True)
+    return Normal(256, bits, is_unbiased=False), strips, Uniform(32, bits + 4), Exact(4, torch.float32)
+
+
+class Bucket:
+    """One worker's state for some pieces. All workers must decode the same means.
+
+    Args:
+        bits: One of `BITS`.
+        numbers: The length of a vector that is averaged with the gradients, and is not rounded.
+        like: A tensor with the device and the widest dtype of the gradients.
+    """
+
+    def __init__(self, pieces: Sequence[Piece], bits: int, numbers: int, like: Tensor) -> None:
+        self.pieces = pieces
+        self.positions = sorted({each.position for each in pieces})
+        self.bits = bits
+        self.steps = 0
+        """The number of means that have been decoded."""
+        self.residuals: dict[int, Tensor | None] = {}
+        """What this worker's last message has lacked, by section."""
+        self._device = like.device
+        self._dtype = torch.promote_types(like.dtype, torch.float32) if bits == EXACT else torch.float32
+        self._large = [each for each in pieces if each.is_matrix and bits <= _WARM_UP_BITS]
+        self._plain = [each for each in pieces if each not in self._large]
+        self._matrices: list[Matrix] = []
+        counts = [count_entries(len(each.rows), each.columns) for each in self._large]
+        self._sizes = [[each[section] for each in counts] for section in range(len(Parts._fields))]
+        self._sizes[_PLAIN] += [each.entries for each in self._plain]
+        self._sizes[_NUMBERS].append(numbers)
+        # Tensors may have very different sizes, so no block has entries of two.
+        blocks = [code.block for code in _choose_codes(bits, self._dtype)[:_NUMBERS]] + [1]
+        pairs = zip(self._sizes, blocks, strict=True)
+        self._starts = [[0, *accumulate(-(-each // block) * block for each in sizes)] for sizes, block in pairs]
+
+    def find_format(self, step: int) -> Format:
+        """Return the format of the messages after a number of steps."""
+        codes = _choose_codes(max(self.bits, _WARM_UP_BITS) if step < _WARM_UP else self.bits, self._dtype)
+        pairs = zip(codes, self._starts, strict=True)
+        return tuple(Section(code, -(-starts[-1] // code.block)) for code, starts in pairs)
+
+    @property
+    def format(self) -> Format:
+        """That of the next messages."""
+        return self.find_format(self.steps)
+
+    @property
+    def usual_bytes(self) -> int:
+        """The length of a message to a single owner after the first steps, if no block is zero."""
+        return count_bytes(self.find_format(_WARM_UP))
+
+    def _get_matrices(self) -> list[Matrix]:
+        """Return the matrices; a bucket that only serves a forecast allocates none."""
+        if not self._matrices:
+            self._matrices = [Matrix(len(each.rows), each.columns, self._device) for each in self._large]
+        return self._matrices
+
+    def _view_parts(self, sections: Sequence[Tensor]) -> list[list[Tensor]]:
+        """Return the flat views of all parts, by section."""
+        views = []
+        for section, starts, sizes in zip(sections, self._starts, self._sizes, strict=True):
+            flat = section.view(-1)
+            views.append([flat[start : start + size] for start, size in zip(starts, sizes, strict=False)])
+        return views
+
+    def encode(self, get_gradient: GetTensor, weight: float = 1.0, numbers: Tensor | None = None) -> Records:
+        """Return the records of the gradients and the numbers times a weight, on the gradients' device."""
+        with torch.no_grad(), torch.autocast(self._device.type, enabled=False):
+            form = self.format
+            sections = [torch.zeros(count, code.block, dtype=self._dtype, device=self._device) for code, count in form]
+            self._fill(self._view_parts(sections), get_gradient, weight, numbers)
+            records = []
+            for number, ((code, count), blocks) in enumerate(zip(form, sections, strict=True)):
+                if not count:
+                    records.append(blocks.new_empty(0, code.record_bytes, dtype=torch.uint8))
+                    continue
+                values = rotate(blocks) if isinstance(code, Normal) else blocks
+                rounded, self.residuals[number] = code.encode(values, self.residuals.get(number))
+                records.append(rounded)
+            return records
+
+    def _fill(self, views: list[list[Tensor]], get_gradient: GetTensor, weight: float, numbers: Tensor | None) -> None:
+        for piece, matrix, parts in zip(self._large, self._get_matrices(), zip(*views, strict=False), strict=False):
+            gradient = get_gradient(piece.position)
+            if gradient is not None:
+                matrix.split(piece.select(gradient).reshape(-1, piece.columns).to(parts[0]), weight, Parts(*parts))
+        sources = []
+        targets = []
+        for piece, target in zip(self._plain, views[_PLAIN][len(self._large) :], strict=True):
+            gradient = get_gradient(piece.position)
+            if gradient is not None:
+                sources.append(piece.select(gradient))
+                targets.append(target.view_as(sources[-1]))
+        if numbers is not None:
+            sources.append(numbers)
+            targets.append(views[_NUMBERS][-1])
+        if targets:
+            copy_each(targets, sources)
+        for target in targets if weight != 1 else ():
+            target.mul_(weight)
+
+    def decode(self, records: Records, get_target: GetTensor) -> Tensor:
+        """Write the gradients of a mean's records, which are on their device, and return the mean of the numbers."""
+        with torch.no_grad(), torch.autocast(self._device.type, enabled=False):
+            sections = []
+            for (code, count), each in zip(self.format, records, strict=True):
+                if not count:
+                    sections.append(each.new_empty(0, dtype=self._dtype))
+                else:
+                    sections.append(
+                        code.decode_and_rotate_back(each) if isinstance(code, Normal) else code.decode(each)
+                    )
+            views = self._view_parts(sections)
+            pairs = zip(self._get_matrices(), zip(*views, strict=False), strict=False)
+            means = [matrix.join(Parts(*parts), self.steps) for matrix, parts in pairs]
+            means += views[_PLAIN][len(self._large) :]
+            sources = []
+            targets = []
+            for piece, mean in zip([*self._large, *self._plain], means, strict=True):
+                target = get_target(piece.position)
+                if target is not None:
+                    targets.append(piece.select(target))
+                    sources.append(mean.view(targets[-1].shape))
+            if targets:
+                copy_each(targets, sources)
+            self.steps += 1
+            return views[_NUMBERS][-1]
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the state that is equal on all workers, without copies."""
+        state = {"steps": torch.tensor(self.steps, device="cpu")}
+        for number, matrix in enumerate(self._get_matrices()):
+            state |= {f"{number}.{name}": each for name, each in matrix.state_dict().items()}
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Copy the tensors of a `state_dict`, and drop the residuals."""
+        self.steps = int(state["steps"])
+        self.residuals.clear()
+        for number, matrix in enumerate(self._get_matrices()):
+            matrix.load_state_dict({name: state[f"{number}.{name}"] for name in matrix.state_dict()})
+
+
+def cut_pieces(position: int, shape: Sequence[int], is_sparse: bool, longest: int = _LARGEST_BUCKET) -> list[Piece]:
+    """Return the pieces of a parameter, each with about `longest` entries at most."""
+    entries = torch.Size(shape).numel()
+    if not entries:
+        return []
+    rows = shape[0] if len(shape) else 1
+    columns = entries // rows
+    length = ceil(rows / ceil(entries / longest))
+    ranges = [range(start, min(rows, start + length)) for start in range(0, rows, length)]
+    are_thin = [min(len(each), columns) <= _THIN or len(each) * columns <= _SMALL for each in ranges]
+    return [
+        Piece(position, each, columns, not (is_sparse or thin)) for each, thin in zip(ranges, are_thin, strict=True)
+    ]
+
+
+def divide_model(
+    shapes: Sequence[Sequence[int]], order: Sequence[int] | None = None, sparse: Collection[int] = ()
+) -> list[list[Piece]]:
+    """Return the pieces of each bucket.
+
+    Args:
+        order: The positions of the parameters as the backward pass completes them; None for the reverse order.
+        sparse: The positions of those for which `has_sparse_rows` holds.
+    """
+    total = sum(torch.Size(each).numel() for each in shapes)
+    size = min(_LARGEST_BUCKET, max(_SMALLEST_BUCKET, total // _BUCKETS))
+    buckets: list[list[Piece]] = [[]]
+    filled = 0
+    for position in reversed(range(len(shapes))) if order is None else order:
+        for piece in cut_pieces(position, shapes[position], position in sparse, max(size, _SMALLEST_PIECE)):
+            # Small tensors join the bucket before them, which then leaves hardly later.
+            if piece.entries > _SMALL and filled > size / 2 and filled + piece.entries / 2 > size:
+                buckets.append([])
+                filled = 0
+            buckets[-1].append(piece)
+            filled += piece.entries
+    return buckets
+
+
+def make_buckets(divided: Sequence[Sequence[Piece]], bits: int, like: Tensor, numbers: int = 0) -> list[Bucket]:
+    """Return the buckets for the result of `divide_model`; the last one has the numbers."""
+    return [Bucket(pieces, bits, numbers * (pieces is divided[-1]), like) for pieces in divided]
