@@ -661,6 +661,12 @@ class Exchange:
         return sends_entries(self.codec) and not self.needs_individual_updates
 
     @property
+    def is_default(self) -> bool:
+        """Whether it is the plain mean by the backend's all-reduce, which any other way to the mean may replace."""
+        is_plain = isinstance(self.codec, Identity) and is_mean(self.aggregator)
+        return is_plain and self.collective is backend and self.adversary is None
+
+    @property
     def has_error_feedback(self) -> bool:
         """Whether the residual of a message is added to the next update."""
         return keeps_residual(self.codec)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial, wraps
 from numbers import Real
+from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 import torch
@@ -37,6 +38,7 @@ from quorate.loops.script.script_objects import ScriptObjects
 from quorate.loops.script.wrappers import unwrap_model, wrap_saving
 from quorate.loops.script_warnings import warn_in_script
 from quorate.loops.settings import LoopSettings, _count_processes
+from quorate.loops.summary import find_summary_path, write_summary
 from quorate.loops.work.work import Work
 
 _P = ParamSpec("_P")
@@ -64,6 +66,7 @@ def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
 
 def _read_settings(program: Any, codec: Any, federation: object, settings: Mapping[str, Any]) -> Any:
     """Return the settings of a loop in a process group or in a federation, or raise if one is wrong."""
+    settings = {name: each for name, each in settings.items() if name != "summary"}  # as a framework passes it on
     if federation is None:
         for name in settings if isinstance(program, str) and ":" not in program else ():  # a user's own takes any
             if hint := suggest_protection(name):
@@ -110,6 +113,7 @@ def distributed(
     sampler: Any = None,
     scaler: Any = None,
     audited: Any = None,
+    summary: str | os.PathLike[str] | None = None,
     **settings: Any,
 ) -> Iterator[Loop | None]:
     """Distribute the enclosed training loop over all processes that torchrun or a framework has started.
@@ -143,16 +147,19 @@ def distributed(
             seeds if another worker in a federation has the same. None searches for samplers.
         scaler: The loop's `GradScaler`, or a list of them, whose skipped steps a federation counts. None searches.
         audited: For a federation with `audits`, the `quorate.proofs.Loop` whose steps `loop.train()` makes.
+        summary: A file to which the first process writes the run's plan and figures as JSON when the loop has ended.
+            Pass its "plan" as `program` to repeat the run without any measuring. None: the file that the environment
+            variable QUORATE_SUMMARY names, if any.
         settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
             `aggregator="median"`, `seed=1`. `period` may be a number of steps. `steps` is the length of the loop:
             the workers average after that step, so the script's last validation and save see the final model.
             `max_gain` limits the steps of one machine that a step with `split_work` counts for, and so how far the
             learning rate rises; a lower limit takes longer, and may give a better model.
             `divide` says whether the workers divide the micro-batches of a step with `split_work`. By default, "auto"
-            does so as far as that ends the run sooner. False forbids it, and a number fixes the parts. With
-            "synchronous_sgd", True gives one machine's model. `cut_batches=True` also allows it to cut the batches of
-            a loop that does not accumulate. `already_divided=True` says that the script has divided its batch by the
-            number of processes, as for DDP.
+            does so, unless the link is too slow. False forbids it. With "synchronous_sgd", True gives one machine's
+            model. `bits` lets that program code the gradients, with 1, 2, 4, 8 or 32 bits for most of their entries.
+            `cut_batches=True` also allows the workers to cut the batches of a loop that does not accumulate.
+            `already_divided=True` says that the script has divided its batch by the number of processes, as for DDP.
             `samples` says that this worker's data are its own, and how many rows they have. An epoch of `split_work` is
             then one over all workers' data, and each row counts equally, unless `weighting` is "equal". With "auto",
             the workers share their gradients until they have found their data alike; `codec="identity"` leaves these
@@ -196,6 +203,7 @@ def distributed(
         raise QuorateError(f"`timeout` must be a number of seconds, got {timeout!r}", "timeout=300")
     if accelerator is not None and not hasattr(accelerator, "save_state"):
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
+    summary_path = find_summary_path(summary)
     objects = ScriptObjects(scheduler, sampler, scaler, accelerator)
     if federation is None and (not is_distributed() or _is_one_sharded_node(model, timeout)):
         yield None
@@ -203,6 +211,7 @@ def distributed(
     knows_torchrun = federation is None and dist.is_initialized()
     with ExitStack() as stack:
         loop: Loop
+        at_end = stack.enter_context(ExitStack())  # whose calls follow the end of the loop
         if federation is None:
             loop = stack.enter_context(_run_in_group(model, optimizer, chosen, device, timeout))
         else:
@@ -221,7 +230,11 @@ def distributed(
             step.begin_clock()
         step.script.may_repeat_data = step.transport.party.own is None
         stack.enter_context(pool_within(step.transport.party, step.script.has_own_model))
-        stack.enter_context(Work(loop, step, objects, chosen.steps, knows_torchrun).open())
+        work = Work(loop, step, objects, chosen.steps, knows_torchrun)
+        stack.enter_context(work.open())
+        if summary_path is not None and (not dist.is_initialized() or dist.get_rank() == 0):
+            given = {"name": program, **settings} if isinstance(program, str) else None
+            at_end.push(partial(_summarize, summary_path, work, chosen.plan if federation is None else given))
         if accelerator is not None:
             stack.enter_context(_wrap_saving(accelerator, loop))
         try:
@@ -230,6 +243,23 @@ def distributed(
             if type(error) is SystemExit and not error.code:  # the script ends as planned, as if by `break`
                 stack.close()
             raise
+
+
+def _summarize(path: Path, work: Work, plan: Mapping[str, Any] | None, error_type: object, *_: object) -> None:
+    """Write the summary of a loop that has ended without an error."""
+    if error_type is not None:
+        return
+    loop = work.loop
+    if plan is not None and isinstance(loop, DistributedLoop) and (chosen := loop._find_chosen_plan()):
+        is_divided = "divide" in chosen and not plan.get("already_divided")
+        dropped = {"batch", "as_loop", "divide"} | (set() if is_divided else {"cut_batches"})
+        plan = {name: each for name, each in {**plan, **chosen}.items() if name not in dropped}
+        if is_divided:
+            plan["divide"] = True
+    figures = {"steps": work.processes.get_step(), "seconds": work.processes.now()}
+    if work.passes is not None:
+        figures |= work.passes.report.figures
+    write_summary(path, plan, work.processes.workers, figures)
 
 
 def _find_device(model: nn.Module) -> torch.device:
@@ -285,6 +315,7 @@ def _run_in_group(
         require_same(chosen.describe(), "call `quorate.distributed` with the same arguments on all workers", node=node)
         chosen.require_runnable(node.size)
         settings: dict[str, Any] = {"exchange": chosen.exchange, "seed": chosen.seed, "steps": chosen.steps}
+        settings["bits"] = chosen.bits or None
         if chosen.own is not None:
             settings |= {"samples": chosen.own.rows, "weighting": "samples" if chosen.own.counts_rows else "equal"}
         loop = DistributedLoop(model, optimizer, chosen.program, node, max_gain=chosen.max_gain, **settings)

@@ -24,6 +24,7 @@ from quorate.exchange.codecs.common.default_feedback import with_error_feedback
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives import _list_peer_settings
 from quorate.exchange.exchange import Exchange
+from quorate.loops.bits_setting import read_bits
 from quorate.loops.division_settings import NAMES, read_division
 from quorate.loops.parties.party import read_own_data
 from quorate.loops.script_warnings import warn_in_script
@@ -62,6 +63,8 @@ class LoopSettings:
         if isinstance(program, Mapping):
             settings = {key: value for key, value in program.items() if key != "name"} | settings
             program = str(program.get("name"))
+            if codec is None:
+                codec = settings.pop("codec", None)
         given = dict(settings)
         for name in _OF_LOOP.keys() & settings.keys():
             warn_in_script(f"`{name}` has no effect in your own loop: {_OF_LOOP[name]}")
@@ -88,6 +91,11 @@ class LoopSettings:
                 f"`{name}` can't run in your own loop",
                 f"use one of {', '.join(IN_LOOPS)}; or run it by a recipe, with `quorate.run`",
             )
+        self.bits = read_bits(settings.pop("bits", None), traits.equal_replicas)
+        if self.bits and not self.exchange.is_default:
+            raise RecipeError("`bits` replaces the codec, the aggregator and the collective", "leave out one of them")
+        self.plan: dict[str, Any] = {"name": program, **given} | ({} if codec is None else {"codec": codec})
+        """The table that has the same effect as the arguments."""
         for name in NAMES:
             settings.pop(name, None)
         adapts = settings.get("adaptive_rate") is True
@@ -233,7 +241,7 @@ def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
     if unknown := [key for key in settings if key not in accepted or key == "optimizer"]:
         known = [
             each
-            for each in (*accepted, *_OF_EXCHANGE, "codec", "seed", "max_gain", "samples", *NAMES)
+            for each in (*accepted, *_OF_EXCHANGE, "codec", "seed", "max_gain", "samples", "bits", *NAMES)
             if each not in ("optimizer", *_OF_LOOP)
         ]
         hint = suggestion(unknown[0], known)

@@ -17,6 +17,9 @@ rises, by a factor of up to the square root of the number of workers (Malladi, L
 and scaling rules for adaptive gradient algorithms", NeurIPS 2022). In a user's own loop, the factor is at most 1.42,
 and `streaming_sgd` has `adaptive_rate` instead. With Adam and AdamW, it also gets a `lookahead` of one step.
 
+A script that accumulates gets one machine's steps instead, with gradients that are exact or coded; see `on_time`. It
+streams only where these would be slower than one machine, and its steps are then not divided.
+
 An optimizer that keeps its own copy of the weights would undo their averages, so it takes no local steps.
 
 `quorate advise` tries more programs, in simulations with real training runs; `auto` only estimates how many steps each
@@ -223,10 +226,12 @@ async def _train(
     if script is not None:
         script.set_factors(boost)
         script.stream.is_on = way.streams
+        script.data.bits = way.bits
+        script.data.plan = {} if script.data.shares_gradients else way.describe_plan()
     if script is not None and script.data.decides_division:
         is_timing = choice.timings is not None and not choice.timings.alone
         script.data.division.parts = 0.0 if is_timing else way.parts or 1.0
-        script.data.division.is_exact = way.is_synchronous and way.parts > 1
+        script.data.division.is_exact = way.is_on_time
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}
     settings["learning_rate"] = lambda step, _: boost * learning_rate(step, size)
     exchange = way.exchange(chooser.exchange, training.layout)

@@ -76,6 +76,10 @@ class Data:
     division: Division = field(default_factory=Division)
     decides_division: bool = True
     """Whether this optimizer's program sets the parts; those of a script's further optimizers follow it."""
+    bits: int = 0
+    """Those with which `quorate.exchange.coded` takes the place of an exchange of gradients; 0 if it does not."""
+    plan: Mapping[str, Any] = field(default_factory=dict)
+    """The table of a fixed program that does what a choosing one has last chosen."""
     has_same_data: bool = False
     """Whether the workers have compared a sample of their data, and found it equal."""
     can_share_gradients: bool = False

@@ -32,6 +32,7 @@ from quorate.engines import PeerError, make_stop_error
 from quorate.engines.processes import one_machine
 from quorate.engines.processes.coroutines import OrderedCompletion, Work, completed_work
 from quorate.engines.processes.gpus import GpuCollective, to_cpu, to_expected_devices, to_meta
+from quorate.engines.processes.owner_hops import GroupHops, Hops
 from quorate.engines.processes.packing import (
     GroupReceive,
     GroupSend,
@@ -136,6 +137,9 @@ class Worker(Node, WaitingWorker, Protocol):
     def _connect_hops(self, ranks: tuple[int, ...], rank: int) -> TwoHops:
         """Begin to connect some ranks for the two hops; this worker has the number `rank` among them."""
 
+    def _connect_owner_hops(self, ranks: tuple[int, ...], rank: int, number: int) -> Hops | None:
+        """Connect some ranks anew; return None on all of them if one has failed to."""
+
     def require_alive(self, ranks: Sequence[int]) -> None:
         """Raise an error if any of the ranks has failed, or its program has ended."""
 
@@ -166,6 +170,7 @@ class Communication:
         self._unawaited = UnawaitedSends()
         self._hops: TwoHops | None = None
         self._hop_errors: list[str] | None = None
+        self._owner_meshes = 0
 
     def _process_group(self, device: torch.device) -> Any:
         """Return torch's process group for tensors on a device; None for the default one."""
@@ -531,6 +536,29 @@ class Communication:
                     stacklevel=2,
                 )
         return not self._hop_errors
+
+    def _open_owner_hops(self) -> Hops:
+        """Return new hops between the members, over connections of their own if possible; all must call this."""
+        hops = None
+        if 1 < self.size <= MAX_FULL_MESH:
+            self._owner_meshes += 1
+            connect = partial(self._worker._connect_owner_hops, tuple(self._members), self.rank, self._owner_meshes)
+            hops = self._wait_for_hops(connect)
+        return hops or GroupHops(self)
+
+    def _wait_for_hops(self, wait: Callable[[], T], sent_bytes: int = 0) -> T:
+        """Return the result of a wait for such hops; its failure names the ranks that have failed or are late."""
+        what = "reduce_scatter"
+        self._worker.count_call()
+        start = self._worker.now()
+        try:
+            with self._worker.waiting(what):
+                result = wait()
+        except (OSError, RuntimeError) as error:
+            raise self._worker.failure(what, *self._worker.progress, start, error, self._members) from error
+        if sent_bytes:
+            self._trace_collective(sent_bytes, 2 * (self.size - 1))
+        return result
 
     def _get_arrivals(self) -> list[float]:
         """Return the seconds that each rank's part has taken in a first hop, while the parts are being combined."""

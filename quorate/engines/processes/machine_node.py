@@ -73,6 +73,11 @@ class MachineNode:
         self.should_checkpoint = process.should_checkpoint
         self.evaluates = process.evaluates
 
+    @property
+    def across(self) -> Any:
+        """The node of the machines' first processes; None on the others."""
+        return self._across
+
     def among(self, ranks: Sequence[int]) -> MachineNode:
         """Return this node, since no program of a loop leaves a machine out."""
         assert list(ranks) == list(range(self.size))

@@ -36,6 +36,7 @@ from quorate.engines.processes.gpu_setup import has_cpu_backend
 from quorate.engines.processes.groups import GroupBackends, ProcessGroupNode
 from quorate.engines.processes.heartbeats import HeartbeatMonitor
 from quorate.engines.processes.interruptible_wait import end_idle_threads
+from quorate.engines.processes.owner_hops import SocketHops
 from quorate.engines.processes.peer_queues import PeerQueues
 from quorate.engines.processes.point_to_point import PeerConnections
 from quorate.engines.processes.real_rank import RealRank
@@ -104,7 +105,7 @@ class ProcessNode(RealRank, Communication):
         self.timeout = timeout
         self.supports_point_to_point = store is not None
         self._peers: PeerConnections | None = None
-        self._all_hops: list[TwoHops | PeerQueues] = []
+        self._all_hops: list[TwoHops | PeerQueues | SocketHops] = []
         self._queues: PeerQueues | None = None
         self._groups: dict[tuple[int, ...], ProcessGroupNode] = {}
         self.between_gpus = self.device.type == "cuda" and "nccl" in dist.get_backend_config()
@@ -135,6 +136,25 @@ class ProcessNode(RealRank, Communication):
     def _connect_hops(self, ranks: tuple[int, ...], rank: int) -> TwoHops:
         """Begin to connect some ranks for the two hops; this worker has the number `rank` among them."""
         hops = TwoHops(rank, self._make_mesh(f"two-hops-{zlib.crc32(str(ranks).encode()):x}", rank, len(ranks)))
+        self._all_hops.append(hops)
+        return hops
+
+    def _connect_owner_hops(self, ranks: tuple[int, ...], rank: int, number: int) -> SocketHops | None:
+        """Connect some ranks anew; return None on all of them if one has failed to.
+
+        Args:
+            number: One that no earlier call of these ranks has had.
+        """
+        mesh = self._make_mesh(f"owner-hops-{zlib.crc32(str(ranks).encode()):x}-{number}", rank, len(ranks))
+        problem = ""
+        try:
+            mesh.connect()
+        except OSError as error:
+            problem = str(error) or type(error).__name__
+        if mesh.gather_errors(problem):
+            mesh.close()
+            return None
+        hops = SocketHops(mesh, rank, self.timeout)
         self._all_hops.append(hops)
         return hops
 

@@ -197,7 +197,7 @@ class SocketMesh:
         with selectors.PollSelector() as selector:
             for rank in others:
                 if events := _find_events(left, rank):
-                    self._expect(rank, len(coming[rank]))
+                    self.expect(rank, len(coming[rank]))
                     selector.register(self.peers[rank], events, rank)
             while selector.get_map():
                 ready = selector.select(min(self._timeout, _LONGEST_WAIT))
@@ -222,9 +222,9 @@ class SocketMesh:
                     if not count:
                         raise ConnectionError("a peer has closed its connection")
                     left[event][rank] = left[event][rank][count:]
-        self._expect(rank, len(left[selectors.EVENT_READ][rank]))
+        self.expect(rank, len(left[selectors.EVENT_READ][rank]))
 
-    def _expect(self, rank: int, count: int) -> None:
+    def expect(self, rank: int, count: int) -> None:
         """Sleep until much of a message has arrived, since waking for each packet takes time from the training."""
         if count:
             with suppress(OSError):  # not all systems have this option

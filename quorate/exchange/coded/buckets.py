@@ -88,7 +88,7 @@ class Bucket:
         """The number of means that have been decoded."""
         self.residuals: dict[int, Tensor | None] = {}
         """What this worker's last message has lacked, by section."""
-        self._device = like.device
+        self.device = like.device
         self._dtype = torch.promote_types(like.dtype, torch.float32) if bits == EXACT else torch.float32
         self._large = [each for each in pieces if each.is_matrix and bits <= _WARM_UP_BITS]
         self._plain = [each for each in pieces if each not in self._large]
@@ -101,6 +101,13 @@ class Bucket:
         blocks = [code.block for code in _choose_codes(bits, self._dtype)[:_NUMBERS]] + [1]
         pairs = zip(self._sizes, blocks, strict=True)
         self._starts = [[0, *accumulate(-(-each // block) * block for each in sizes)] for sizes, block in pairs]
+
+    def change_bits(self, bits: int) -> bool:
+        """Take other bits between two steps; return False if they need a new bucket."""
+        if bits != self.bits and max(bits, self.bits) > _WARM_UP_BITS:
+            return False
+        self.bits = bits
+        return True
 
     def find_format(self, step: int) -> Format:
         """Return the format of the messages after a number of steps."""
@@ -121,7 +128,7 @@ class Bucket:
     def _get_matrices(self) -> list[Matrix]:
         """Return the matrices; a bucket that only serves a forecast allocates none."""
         if not self._matrices:
-            self._matrices = [Matrix(len(each.rows), each.columns, self._device) for each in self._large]
+            self._matrices = [Matrix(len(each.rows), each.columns, self.device) for each in self._large]
         return self._matrices
 
     def _view_parts(self, sections: Sequence[Tensor]) -> list[list[Tensor]]:
@@ -134,9 +141,9 @@ class Bucket:
 
     def encode(self, get_gradient: GetTensor, weight: float = 1.0, numbers: Tensor | None = None) -> Records:
         """Return the records of the gradients and the numbers times a weight, on the gradients' device."""
-        with torch.no_grad(), torch.autocast(self._device.type, enabled=False):
+        with torch.no_grad(), torch.autocast(self.device.type, enabled=False):
             form = self.format
-            sections = [torch.zeros(count, code.block, dtype=self._dtype, device=self._device) for code, count in form]
+            sections = [torch.zeros(count, code.block, dtype=self._dtype, device=self.device) for code, count in form]
             self._fill(self._view_parts(sections), get_gradient, weight, numbers)
             records = []
             for number, ((code, count), blocks) in enumerate(zip(form, sections, strict=True)):
@@ -170,7 +177,7 @@ class Bucket:
 
     def decode(self, records: Records, get_target: GetTensor) -> Tensor:
         """Write the gradients of a mean's records, which are on their device, and return the mean of the numbers."""
-        with torch.no_grad(), torch.autocast(self._device.type, enabled=False):
+        with torch.no_grad(), torch.autocast(self.device.type, enabled=False):
             sections = []
             for (code, count), each in zip(self.format, records, strict=True):
                 if not count:

@@ -31,8 +31,8 @@ from torch import Tensor
 
 _ENTRIES_PER_STRIP_ENTRY = 6
 _MOST_AXES = 8  # each costs time in proportion to the size of the matrix
-_YOUNG, _FOLLOWED_EVERY = 8, 4  # steps in each of which the axes follow the mean, and the steps between later ones
-_NEWEST_AXES, _NEWEST_SIZES, _NEWEST_BULK = 0.25, 0.15, 0.2  # the weights of the newest mean in moving averages
+_YOUNG, _FOLLOWED_EVERY = 8, 2  # steps in each of which the axes follow the mean, and the steps between later ones
+_NEWEST_AXES, _NEWEST_SIZES, _NEWEST_BULK = 0.15, 0.08, 0.2  # the weights of the newest mean in moving averages
 _LEAST_SIZE = 0.01  # of a row's or column's mean square, relative to that of the matrix
 _LARGEST_FACTOR = 0.95  # of the prediction; below 1, so that it forgets
 _TINY = 1e-30

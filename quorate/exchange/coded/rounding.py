@@ -58,11 +58,11 @@ def rotate(blocks: Tensor) -> Tensor:
 
 
 def _add_residual(blocks: Tensor, residual: Tensor | None) -> Tensor:
-    """Return the sum in the memory of `blocks`. Of one huge gradient, which a script clips, little must stay behind."""
+    """Return the sum in the memory of `blocks`. A huge gradient, which a script clips, must leave nothing behind."""
     if residual is None:
         return blocks
-    ratio = torch.linalg.vector_norm(blocks) / torch.linalg.vector_norm(residual)
-    return blocks.addcmul_(residual, (_LARGEST_RESIDUAL * ratio).clamp_(max=1).nan_to_num_(0.0))
+    is_usual = torch.linalg.vector_norm(residual) < _LARGEST_RESIDUAL * torch.linalg.vector_norm(blocks)
+    return blocks.addcmul_(residual, is_usual)
 
 
 def _write_records(scales: Tensor, codes: Tensor, bits: int) -> Tensor:

@@ -6,55 +6,59 @@ them, interleaved in one order on all ranks, so that codecs with several rounds 
 
 # No `from __future__ import annotations` here: DDP compares a hook's annotations with the classes themselves.
 
-import atexit
-import contextlib
-import itertools
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
-from torch.distributed.distributed_c10d import PrefixStore
 
 from quorate.core import registry
+from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
-from quorate.core.torch_internals import get_default_store, get_default_timeout
 from quorate.engines.processes.coroutines import StartedCoroutine, interleave
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.codecs import Codec, CollectiveCodec, State
 from quorate.exchange.codecs.common.default_feedback import with_error_feedback
+from quorate.exchange.coded.buckets import BITS
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.named_buckets import bucket_layout, join_state, split_state
+from quorate.loops.bits_setting import read_bits
+from quorate.loops.ddp.coded_hook import CodedHook
+from quorate.loops.ddp.hook_node import HookNode, ParameterNames, make_future
 from quorate.loops.ddp.overlap import overlapping_exchange
 
 _FEW = 8  # workers up to which codecs with several rounds of communication sum by `direct`
-_HOOKS = itertools.count()  # each hook has connections of its own
 
 
 def ddp_hook(
-    exchange: Exchange | Codec | str,
+    exchange: Exchange | Codec | str | None = None,
     node: ProcessNode | None = None,
     *,
     weights: Sequence[float] | None = None,
     rand: Rand | None = None,
     scaler: torch.amp.GradScaler | None = None,
-) -> "DdpHook":
-    """Return a codec as a hook: `ddp_model.register_comm_hook(ddp_model, ddp_hook("gaussian_k"))`.
+    bits: int | None = None,
+) -> "DdpHook | CodedHook":
+    """Return a hook that compresses DDP's gradients: `ddp_model.register_comm_hook(ddp_model, ddp_hook())`.
+
+    By default, it sends about 1.5 bits for each weight, and the optimizer and its rate stay as they are. If one rank's
+    gradients are not finite, all become infinite. The hook has `state_dict` and `load_state_dict`.
 
     The model, as the first argument, gives codec states and errors the names of its parameters. It may be None.
 
     Args:
         exchange: an exchange, a codec, or a codec's name in recipes; a named codec with a considerable compression
-            error is wrapped in `error_feedback`.
+            error is wrapped in `error_feedback`. None: the code with which "auto" sends a divided step.
         node: this process's node; None creates one over the default process group, closed when the process exits.
         weights: each worker's weight in the average, identical on all workers and summing to 1; None for equal weights.
         rand: the random stream of stochastic codecs.
         scaler: the script's `GradScaler`, which gets to see infinite gradients; None searches for one.
+        bits: those of the default code for most entries: 1, 2, 4, 8 or 32. None: 1.
 
     Raises:
         QuorateError: if there is no such codec, or the collective can't overlap with itself; from the backward pass, a
@@ -70,6 +74,10 @@ def ddp_hook(
         >>> model.weight.grad  # the mean of the ranks 0 and 1
         tensor([[0.5000]])
     """
+    if exchange is None:
+        return CodedHook(HookNode(node), weights, read_bits(bits, averages=True) or BITS[0])
+    if bits is not None:
+        raise QuorateError("`bits` belongs to the default code, which a codec replaces", "leave out one of them")
     if isinstance(exchange, str):
         exchange = build_named_codec(exchange)
     if node is not None:
@@ -112,9 +120,11 @@ class DdpHook:
     ) -> None:
         self.__name__ = self.__qualname__ = "ddp_hook"  # its name in DDP's log
         self.step = 0
-        self._exchange, self._node, self._weights, self._rand = exchange, node, weights, rand
-        self._owns_node = node is None
-        self._names: dict[int, tuple[str, Tensor]] = {}
+        self._exchange = exchange
+        self._node = HookNode(node)
+        self._weights = weights
+        self._rand = rand
+        self._names = ParameterNames()
         self._buckets: dict[int, _Bucket] = {}
         self._pieces: dict[str, Tensor] = {}  # codec states of buckets that DDP has not built yet, by parameter
         self._pending: list[tuple[_Bucket, torch.futures.Future[Tensor], StartedCoroutine[tuple[Tensor, State]]]] = []
@@ -122,11 +132,10 @@ class DdpHook:
     def __call__(self, state: object, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Start a bucket's exchange; with the last bucket, complete all of them."""
         flat, held = bucket.buffer(), self._bucket_state(state, bucket)
-        node = self._get_or_create_node(flat.device)
+        node = self._node.get(flat.device)
         at = StepContext(self.step, node.rank, node.size, self._rand.fold("bucket", bucket.index()))
         started = StartedCoroutine(held.exchange(node, flat, held.state, at, self._weights))
-        devices: list[int | str | torch.device] | None = None if flat.device.type == "cpu" else [flat.device]
-        future: torch.futures.Future[Tensor] = torch.futures.Future(devices=devices)
+        future = make_future(flat.device)
         self._pending.append((held, future, started))
         if bucket.is_last():
             pending, self._pending = self._pending, []
@@ -153,13 +162,11 @@ class DdpHook:
 
     def close(self) -> None:
         """Close the connections that were made for the hook; called automatically when the process ends."""
-        if self._node is not None and self._owns_node:
-            with contextlib.suppress(RuntimeError, dist.DistError):  # the store may have ended before
-                self._node.close()
+        self._node.close()
 
     def _bucket_state(self, state: object, bucket: GradBucket) -> _Bucket:
         """Return the codec state of a bucket; DDP rebuilds its buckets after the first step."""
-        names = [self._parameter_name(state, parameter) for parameter in bucket.parameters()]
+        names = [self._names.find(state, parameter) for parameter in bucket.parameters()]
         held = self._buckets.get(bucket.index())
         if held is None or held.names != names:
             if held is not None:
@@ -170,18 +177,3 @@ class DdpHook:
                         del self._buckets[index]
             held = self._buckets[bucket.index()] = _Bucket(names, bucket, self._exchange, self._pieces)
         return held
-
-    def _parameter_name(self, state: object, parameter: Tensor) -> str:
-        """Return a parameter's name in the model that was passed as hook state, or a numbered fallback name."""
-        if not self._names and isinstance(state, nn.Module):
-            self._names = {id(each): (name.removeprefix("module."), each) for name, each in state.named_parameters()}
-        number = f"parameter {len(self._names)}"
-        return self._names.setdefault(id(parameter), (number, parameter))[0]
-
-    def _get_or_create_node(self, device: torch.device) -> ProcessNode:
-        """Return the hook's communication node, creating it on the default distributed store at first use."""
-        if self._node is None:
-            store = PrefixStore(f"quorate-hook-{next(_HOOKS)}", get_default_store())
-            self._node = ProcessNode(store=store, device=device, timeout=get_default_timeout(), survives_pauses=True)
-            atexit.register(self.close)
-        return self._node

@@ -67,6 +67,12 @@ class BackwardForecast:
         """Return after which fraction of this step's gradients those of some parameters were complete."""
         return max((self._arrivals[each] for each in positions), default=0) / max(1, self._clock)
 
+    def list_places(self) -> list[int]:
+        """Return each parameter's place in the order of their last gradients; those without any come last."""
+        backwards = range(len(self._arrivals))[::-1]
+        order = sorted(backwards, key=lambda each: self._arrivals[each] or self._clock + 1)
+        return sorted(range(len(order)), key=order.__getitem__)
+
     def end_step(self, was_wrong: bool) -> None:
         """Learn from a step. Each wrong prediction makes the next one wait much longer, so that few are wrong."""
         if max(self._counts) == max(self._expected):

@@ -18,6 +18,7 @@ from quorate.exchange.codecs import State
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange, Weights
+from quorate.loops.group.coded_exchange import CodedExchange
 from quorate.loops.group.gradient_exchange import GradientExchange
 from quorate.loops.group.program_adapter import LoopTraining
 from quorate.loops.node.machines import find_share_within
@@ -119,6 +120,19 @@ class MachineGradients(GradientExchange):
             return await super().run(exchange, state, self._renumber(at, self._process), self._training.weights)
         await self._run_within(at)
         return await self._across.run(exchange, state, at, weights)
+
+    async def run_coded(self, coded: CodedExchange, bits: int, at: StepContext, weights: Weights) -> None:
+        """Do the same with coded gradients, which only the first process of each machine codes and decodes."""
+        await self._run_within(at)
+        inside = self._machine.inside
+        statistics = self._gradients.old_statistics.clone()
+        with self._machine.count_calls_within(1):
+            if inside.rank == 0:
+                coded.run(bits, weights)
+            if inside.size > 1:
+                self._gradients.old_statistics.copy_(statistics)
+                only_first = [float(rank == 0) for rank in range(inside.size)]
+                await self._inside.run(self._plain, {}, self._renumber(at, inside), only_first)
 
     async def _run_within(self, at: StepContext) -> None:
         inside = self._machine.inside

@@ -19,13 +19,15 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.core.flat_views import FlatView, materialize
 from quorate.core.layout import Layout
+from quorate.core.prng import StepContext
 from quorate.core.program_traits import get_traits
 from quorate.core.torch_internals import count_writes, unscales_in_step
 from quorate.core.trees import Tree
 from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.machine_node import MachineNode
-from quorate.exchange.exchange import Exchange
+from quorate.exchange.exchange import Exchange, Weights
 from quorate.exchange.named_buckets import bucket_layout
+from quorate.loops.group.coded_exchange import CodedExchange
 from quorate.loops.group.equal_replicas import EqualReplicas
 from quorate.loops.group.gradient_exchange import GradientExchange
 from quorate.loops.group.machine_workers import MachineGradients, MachineTraining
@@ -124,7 +126,7 @@ class OptimizerLoop:
         self._reads = gradients.reads[number]
         self._reads.on_gradient = self._note_gradient
         self._reads.on_backward_end = lambda: self._sender.end_backward()
-        self._reads.on_change = lambda: self._sender.note_zeroing()
+        self._reads.on_change = self._note_zeroing
         self.statistics = statistics
         self.program = program
         self.given_exchange = exchange
@@ -215,6 +217,8 @@ class OptimizerLoop:
         parameters = list(self.trained.values())
         self._positions = {id(each): position for position, each in enumerate(parameters)}
         layout = self._make_layout()
+        if self.training.data.bits and layout.dtype.is_complex:
+            raise QuorateError("`bits` can't code the gradients of complex parameters", "leave out `bits`")
         self._view = ParametersView(layout, parameters, self._get_buffer)
         if not self.traits.equal_replicas:
             self._view.compensation = self._script.view_compensation(layout, parameters)
@@ -227,10 +231,12 @@ class OptimizerLoop:
         training: Any = self.training
         if self._machine is None:
             self._sender = GradientExchange(gradients, process, workers)
+            self._coded = CodedExchange(gradients, workers, self.training.time_program)
         else:
             workers = self._machine
             training = MachineTraining(self.training, self._machine.machines)
             self._sender = MachineGradients(gradients, self._machine, layout, self.training)
+            self._coded = CodedExchange(gradients, self._machine.across, self.training.time_program)
             self._team = Team(Replicas(self._machine.inside, process.device))
             self._team.begin_own_steps()
         self.flat: Tensor = self._view
@@ -269,8 +275,9 @@ class OptimizerLoop:
         """End the program; all workers must call this after the same step."""
         if self._coroutine is not None:
             self.node.finish_exchanges()
-            self._sender.cancel()
+            self._cancel_trials()
             self._sender.close()
+            self._coded.close()
             self._coroutine.close()
             self._coroutine = None
 
@@ -279,6 +286,7 @@ class OptimizerLoop:
         self.equal.draws.end_update()
         if self._coroutine is not None:
             self._sender.close()
+            self._coded.close()
             self._coroutine.close()
 
     def copy_from_model(self, statistics: bool = False) -> None:
@@ -330,6 +338,16 @@ class OptimizerLoop:
     def _note_gradient(self, parameter: Tensor) -> None:
         if id(parameter) in self._positions:
             self._sender.add_gradient(self._positions[id(parameter)], self.training.weights)
+            if self.training.data.bits or self._script.division.is_allowed:  # whose program may choose bits later
+                self._coded.add_gradient(self._positions[id(parameter)], self.training.weights)
+
+    def _note_zeroing(self) -> None:
+        self._sender.note_zeroing()
+        self._coded.note_zeroing()
+
+    def _cancel_trials(self) -> None:
+        self._sender.cancel()
+        self._coded.cancel()
 
     @torch.no_grad()
     def exchange(self, is_scaled: bool = False) -> None:
@@ -444,15 +462,23 @@ class OptimizerLoop:
         """Set `keeps_gradients`; all processes must call this."""
         self.keeps_gradients = are_kept
         if are_kept:
-            self._sender.cancel()
+            self._cancel_trials()
 
     def _announce_exchange(self, *arguments: Any) -> None:
         if self.training.data.shares_gradients:
             self._reads.view.remember_statistics()
+        elif self.training.data.bits and not self.keeps_gradients:
+            self._cancel_trials()
+            self._reads.view.remember_statistics()
+            if self.equal.replicas is self.everyone and self._machine is None:  # others are first summed in a node
+                self._coded.announce(self.training.data.bits)
         elif not self.keeps_gradients:
+            self._coded.cancel()
             self._sender.announce(*arguments)
 
-    async def _exchange_in_place(self, exchange: Exchange, state: Tree, *arguments: Any) -> tuple[Tensor, Tree]:
+    async def _exchange_in_place(
+        self, exchange: Exchange, state: Tree, at: StepContext, weights: Weights
+    ) -> tuple[Tensor, Tree]:
         """Exchange the gradients for a program that has a view of them."""
         if self.keeps_gradients:
             return self._reads.view, state
@@ -462,7 +488,14 @@ class OptimizerLoop:
             self._share_gradients()
             return self._reads.view, state
         self._gradients.weigh_by_divisors(self._number, self.equal.replicas)
-        return await self._sender.run(exchange, state, *arguments)
+        bits = self.training.data.bits
+        if not bits:
+            return await self._sender.run(exchange, state, at, weights)
+        if isinstance(self._sender, MachineGradients):
+            await self._sender.run_coded(self._coded, bits, at, weights)
+        else:
+            self._coded.run(bits, weights)
+        return self._reads.view, state
 
     def _share_gradients(self) -> None:
         """Take the parties' weighted mean of the gradients, and of the running statistics' changes."""

@@ -12,8 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
+from quorate.core.program_traits import get_traits
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
+from quorate.loops.bits_setting import read_bits
 from quorate.loops.group.loads import find_share, has_memory
 from quorate.loops.group.loop_state import warn
 from quorate.loops.group.meetings import Meetings
@@ -63,7 +65,7 @@ class DistributedLoop(Loop):
         weights: The weights of the workers in averages, the same on all; they sum to 1. None: equal weights.
         seed: The seed of stochastic codecs.
         steps: The step of the first optimizer after which the workers average, as at the end of the context.
-        max_gain: See `quorate.distributed`, as for `samples` and `weighting`.
+        max_gain: See `quorate.distributed`, as for `samples`, `weighting` and `bits`.
 
     Raises:
         QuorateError: If optimizers share a parameter, or one calls its closure at other weights. At the end of the
@@ -98,11 +100,13 @@ class DistributedLoop(Loop):
         max_gain: float | None = None,
         samples: int | None = None,
         weighting: str = "samples",
+        bits: int | None = None,
     ) -> None:
         """Unwrap the model and optimizers, and attach the distributed program to each optimizer."""
         script = WatchedScript(model, optimizer, length=steps)
         own = read_own_data(samples, weighting)
-        self._group = GroupTransport(script, program, node, exchange or Exchange(), weights, seed, steps, max_gain, own)
+        settings = (weights, seed, steps, max_gain, own, read_bits(bits, get_traits(program).equal_replicas))
+        self._group = GroupTransport(script, program, node, exchange or Exchange(), *settings)
         self._node = node
         self._model = self._group.model
         self._loops = self._group.loops
@@ -110,6 +114,10 @@ class DistributedLoop(Loop):
         self._open(Step(script, self._group))
         for number, loop in enumerate(self._loops):
             loop.events.after_skipped_update = partial(self._skip_update, number)
+
+    def _find_chosen_plan(self) -> Mapping[str, Any]:
+        """Return the last choice of "auto" for the optimizer with the most weights; {} for another program."""
+        return max(self._loops, key=lambda each: each.layout.numel).training.data.plan
 
     def _skip_update(self, number: int) -> None:
         self._step.skip_update(number, self._loops[number].record.gain)

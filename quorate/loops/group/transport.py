@@ -96,6 +96,7 @@ class GroupTransport:
         steps: int | None,
         max_gain: float | None = None,
         own: OwnData | None = None,
+        bits: int = 0,
     ) -> None:
         require_disjoint(script.model, script.optimizers)
         self._script = script
@@ -116,7 +117,7 @@ class GroupTransport:
                 f"`{get_program_name(program) or 'this program'}` can't train a sharded model",
                 'use "auto", "diloco", "local_sgd", "streaming_sgd" or "synchronous_sgd"',
             )
-        self._make_loops = partial(self._bind_program, program, exchange, weights, undoes_merges)
+        self._make_loops = partial(self._bind_program, program, exchange, weights, undoes_merges, bits)
         self.steps_locally = not self._traits.equal_replicas
         self.exchanges_gradients = not self._traits.steps_locally
         self.extrapolates = self._traits.has_outer_state
@@ -166,6 +167,7 @@ class GroupTransport:
         exchange: Exchange,
         weights: Sequence[float] | None,
         undoes_merges: bool,
+        bits: int,
         gradients: Gradients,
     ) -> None:
         """Give each optimizer its program."""
@@ -185,6 +187,7 @@ class GroupTransport:
             training.max_gain = self.party.max_gain
             training.data.division = script.division
             training.data.decides_division = not number
+            training.data.bits = bits
             training.nodes.has_nodes = model.is_sharded or machine is not None
             training.nodes.gather_shards = model.gather_shards
             training.data.can_share_gradients = self._traits.chooses_strategy and not training.nodes.has_nodes

@@ -135,6 +135,20 @@ class GradientsView(TensorsView):
             self._dense[position] = torch.empty_like(parameter)
         return get_local(self._dense[position])
 
+    def is_sparse(self, position: int) -> bool:
+        """Return whether a parameter's gradient is a sparse tensor, or must become one."""
+        gradient = self.get_gradient(position)
+        return self._placeholders.are_sparse or (gradient is not None and gradient.is_sparse)
+
+    def get_dense(self, position: int) -> Tensor | None:
+        """Return this process's part of a gradient as a dense tensor, whose reading starts no exchange."""
+        return self._get_source(position)
+
+    def open_target(self, position: int) -> Tensor | None:
+        """Return the tensor into which a parameter's whole aggregate is to be written; None if it is frozen."""
+        self._used.add(position)
+        return self._get_target(position)
+
     def _find_missing(self, place: slice, layout: Layout) -> list[str]:
         """Return the names, in a slice's layout, of the parameters for which this worker has no gradient."""
         named = zip(layout.entries, self.find_pieces(place), strict=False)

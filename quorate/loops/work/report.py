@@ -39,6 +39,8 @@ class TimeReport:
         self._share = 1.0  # of one machine's batch, in the last step
         self._spared = 0.0  # the time that those shares have saved, in steps of one machine
         self._told_gain = 0.0
+        self.figures: dict[str, float] = {}
+        """Those of the last line, for the summary."""
         self.steps_wait = False
         """Whether the script's own steps include a wait for the others."""
         self.shares_cpu = False
@@ -142,15 +144,17 @@ class TimeReport:
         gain = (made + self._skipped) / computed
         unit = "process" if self._processes.shards == 1 else "node"
         baseline = f"One {unit} with the pooled data" if self._has_own_data else f"One {unit} alone"
-        verdict = "That" if is_exact else "If the model is as good, that"
+        self.figures = {"seconds": seconds, "one_machine_seconds": alone, "speed_up": alone / seconds}
         text = (
-            f"finished: {text}. {baseline} would need about {format_seconds(alone)}. {verdict} is a speed-up of"
+            f"finished: {text}. {baseline} would need about {format_seconds(alone)}. That is a speed-up of"
             f" {alone / seconds:.2f}"
         )
         if self.steps_wait:
             text += " at most, since that estimate includes the waiting in the script's own collective calls"
         elif self.shares_cpu:
             text += " at most, since that estimate comes from steps in which the workers shared this computer's CPU"
+        elif not is_exact:
+            text += " at most, since the work of a step is an estimate"
         may_spare = not self._has_own_data  # a party is there for its data
         if may_spare and alone < _NO_GAIN * seconds:
             text += f". One {unit} would be about as fast, or faster"

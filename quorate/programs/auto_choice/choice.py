@@ -6,10 +6,13 @@ from dataclasses import replace
 from math import ceil, inf
 from statistics import median
 
+from quorate.core.node import MAX_FULL_MESH
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs.identity import Identity
+from quorate.exchange.coded.buckets import BITS
 from quorate.programs.auto_choice.division import agree_on_pieces
 from quorate.programs.auto_choice.drift import SKETCH_BYTES, Drift, Limits, longest_period
+from quorate.programs.auto_choice.on_time import forecast_exchange, list_coded_ways, pick_most_exact
 from quorate.programs.auto_choice.policy import DIFFERS, Choice, Policy
 from quorate.programs.auto_choice.script_links import measure_links
 from quorate.programs.auto_choice.shards import follow_first_shard
@@ -22,9 +25,11 @@ from quorate.programs.auto_choice.timings import (
 )
 from quorate.programs.auto_choice.ways import (
     DIFFERENT_DATA,
+    NO_GAIN,
     OWN_WEIGHTS,
     PERIODS,
     STREAMED,
+    Options,
     Way,
 )
 from quorate.programs.common.load_balancing import LOAD, split_by_speed
@@ -141,11 +146,14 @@ class Chooser(Policy):
         computing = await self._find_least(self._estimate_usual_seconds(taken))
         if self._can_afford_gradients(timings, computing):
             return choice
-        if not computing and await self._find_least(self._may_give_one_machine_model):
-            # A local step would lose that model for good, and one exchange adds at most half of this step's time.
-            self._begins_again = self._can_afford_gradients(timings, await self._find_least(taken))
-            if self._begins_again:
-                return replace(choice, way=Way(until=self.node.done + 1))
+        if await self._find_least(self._may_give_one_machine_model):  # which a local step would lose for good
+            longest = computing or await self._find_least(taken)
+            way = Way(until=until if computing else self.node.done + 1)
+            if not self._can_afford_gradients(timings, longest):
+                way = replace(way, bits=BITS[0])
+            if not way.bits or self._can_afford_coded(timings, longest):
+                self._begins_again = not computing
+                return replace(choice, way=way)
         if self.undoes_merges:
             forecaster = Forecaster(training, self.exchange, Workers(node.size, computing), timings)
             way = follow_first_shard(training, forecaster.best(longest=1, compression=0))
@@ -166,11 +174,12 @@ class Chooser(Policy):
 
     @property
     def _may_give_one_machine_model(self) -> bool:
-        """Whether the script divides its steps, or has asked for that."""
+        """Whether the script divides its steps, has asked for that, or seems to accumulate."""
         if self.training.script is None:
             return False
         division = self.training.script.data.division
-        return division.pieces.total > 1 or division.is_given or division.may_cut
+        accumulates = division.is_observing and division.seconds_without_warm_up > 0
+        return division.pieces.total > 1 or division.is_given or division.may_cut or accumulates
 
     async def _find_least(self, number: float) -> float:
         """Return the least of all workers' numbers."""
@@ -180,6 +189,17 @@ class Chooser(Policy):
         """Return whether a loop whose steps take `computing` seconds may begin with uncompressed exchanges."""
         exchanging = self.exchange.message_bytes(self.training.initial()) / timings.rate
         return follow_first_shard(self.training, exchanging) <= max(_AFFORDABLE, computing / 2)
+
+    @property
+    def _can_code(self) -> bool:
+        return self.exchange.is_default and not self.training.initial().is_complex()
+
+    def _can_afford_coded(self, timings: Timings, computing: float) -> bool:
+        """Return whether coded gradients take less time than a whole step."""
+        if not self._can_code:
+            return False
+        seconds = forecast_exchange(self.training.layout, self.training.initial(), BITS[0], timings)
+        return follow_first_shard(self.training, seconds) <= computing
 
     async def _find_first_limits(self, before: Choice, timings: Timings) -> Limits:
         """Return the limits after the timed steps: cautious ones, if only their unknown time has made them local."""
@@ -218,7 +238,7 @@ class Chooser(Policy):
         else:
             timings = await measure_links(node, training, timings)
         exchange = way.exchange(self.exchange, training.layout)
-        if not way.is_synchronous or not isinstance(exchange.codec, Identity):
+        if not way.is_synchronous or way.bits or not isinstance(exchange.codec, Identity):
             return timings
         # Real exchanges can beat the measured rate: they begin in the backward pass, or use shared memory in place.
         seconds = min(await gather_scalar(node, training, self.node.exchange_seconds))
@@ -261,29 +281,21 @@ class Chooser(Policy):
     async def _pick_strategy(self, timings: Timings, limits: Limits, last: Choice) -> tuple[Way, Timings]:
         done = self.node.done
         workers = self._describe_workers(timings, self.optimizer._tolerance.adaptive_rate)
-        script = self.training.script
-        follows_exact = False
-        if script is not None and not script.data.decides_division:
-            follows_exact = script.data.division.is_exact
-            workers = workers._replace(pieces=workers.pieces.fix(script.data.division.parts or 1))
-        if limits.skew:
-            workers = workers._replace(most_parts=1)
+        on_time = self._plan_on_time(timings, workers)
+        workers = _keep_whole(workers)
         if self.gpu is not None and _is_planned_stream(last):
             for link in forecast_streams(self.training, self.exchange, timings, self.gpu.seconds):
                 if STREAMED[link.is_coarse] == last.way.codec:
-                    self.gpu.learn_delay(last.way, link, workers.divide(last.way.parts or 1).step_seconds)
+                    self.gpu.learn_delay(last.way, link, workers.step_seconds)
         coding = _ONE_PASS if self.gpu is None else 0.0
         forecaster = Forecaster(
             self.training, self.exchange, workers, timings, gpu=self._gpu_seconds, least_coding=coding, knows_dense=True
         )
         # No worker is left out, so a cycle must be as long as the link needs.
         cycle = 0.0 if self.undoes_merges else limits.cycle
-        # One machine's gradient gives its model, so it competes with a stream, which a larger batch can't.
-        may_average = forecaster.options.divides_exactly and script is not None and not script.follows_stream
-        may_average &= script is not None and script.data.decides_division
-        options = replace(forecaster.options, keeps_loss=False, must_stream=self._must_stream and not may_average)
-        if follows_exact:
-            options = replace(options, streams=())
+        options = replace(forecaster.options, keeps_loss=False, must_stream=self._must_stream)
+        if on_time is not None and not self._prefers_stream(on_time, options, last.way):
+            return await self._plan_crew(on_time, last, timings, workers, limits), timings
         forecaster.options = replace(options, longest_cycle=cycle)
         longest = longest_period(max(2 * done, LOOP_STEPS), workers.size)
         period = self._limit_period(min(longest, limits.period))
@@ -296,17 +308,52 @@ class Chooser(Policy):
         way = self._add_reason(way, forecaster, limits, longest)
         if self._must_stream and limits.skew:
             way = replace(way, reason=DIFFERENT_DATA, evidence=limits.skew)
-        if self.node.crew is not None and workers.has_clock:
-            is_free = not limits.skew
-            workers = _describe_chosen(workers, way)
-            way = await self.node.crew.plan(way, last.way, timings, workers, self.exchange, done, is_free)
-        return way, forecaster.timings
+        if on_time is not None:
+            way = replace(way, reason=NO_GAIN, evidence=on_time.seconds / workers.whole_seconds)
+        return await self._plan_crew(way, last, timings, workers, limits), forecaster.timings
+
+    def _plan_on_time(self, timings: Timings, workers: Workers) -> Way | None:
+        """Return the best way to make one machine's steps together; None if the steps are not divided."""
+        training = self.training
+        script = training.script
+        if script is None or not workers.pieces.can_average(workers.all_processes):
+            return None
+        if not (script.data.decides_division or script.data.division.is_exact):
+            return None
+        forecaster = Forecaster(training, self.exchange, workers, timings)
+        seconds = workers.exact_seconds + forecaster.forecast_first_exchange()
+        ways = [replace(forecaster.options.ways[0], seconds=seconds, parts=workers.all_processes)]
+        if self._can_code:
+            is_early = not script.nodes.has_nodes and workers.size <= MAX_FULL_MESH
+            ways += list_coded_ways(ways[0], training.layout, training.initial(), workers, timings, is_early)
+        return pick_most_exact(ways)
+
+    def _prefers_stream(self, on_time: Way, options: Options, last: Way) -> bool:
+        """Return whether whole steps are faster even if each counts as one; only that much of a gain is certain."""
+        script = self.training.script
+        assert script is not None
+        if self.undoes_merges or script.data.division.is_given or not script.data.decides_division:
+            return False
+        stream = options.best_stream(inf)
+        if stream is None:
+            return False
+        # A change from one to the other takes a whole average of the models and the optimizers.
+        margin = 1.0
+        if self.node.done > 2 * _TIMED:
+            margin = DIFFERS if last.streams else 1 / DIFFERS
+        return stream.seconds < margin * on_time.seconds
+
+    async def _plan_crew(self, way: Way, last: Choice, timings: Timings, workers: Workers, limits: Limits) -> Way:
+        if self.node.crew is None or not workers.has_clock:
+            return way
+        is_free = not limits.skew
+        planned = await self.node.crew.plan(way, last.way, timings, workers, self.exchange, self.node.done, is_free)
+        return replace(planned, reason=way.reason, evidence=way.evidence) if way.reason == NO_GAIN else planned
 
 
-def _describe_chosen(workers: Workers, way: Way) -> Workers:
-    """Return the workers with the division of a strategy, and no other."""
-    parts = way.parts or 1.0
-    return workers.divide(parts)._replace(pieces=workers.pieces.fix(parts))
+def _keep_whole(workers: Workers) -> Workers:
+    """Return the workers if each computes a whole step, which only the processes of a node divide."""
+    return workers.divide(1)._replace(pieces=workers.pieces.fix(1))
 
 
 def _is_planned_stream(choice: Choice) -> bool:

@@ -219,7 +219,7 @@ class HandoverNode:
         self._awaits_update = self.watches_updates
         if self.watches_updates:
             self.monitor.begin_update(parameters)
-        else:
+        elif not self._way.is_on_time:
             self.monitor.add_gradient(gradient, self.done, self._way.drift_period, averages=not self._way.streams)
         self._last_batch = batch
         if self._way.is_synchronous:  # where the host waits for the exchange next anyway

@@ -10,9 +10,10 @@ from torch import Tensor
 from quorate.core.extras import install_command
 from quorate.core.node import Node
 from quorate.exchange.codec_candidates import DENSE
+from quorate.exchange.coded.buckets import EXACT
 from quorate.exchange.encoding import cpu_kernels
 from quorate.programs.auto_choice.policy import Choice
-from quorate.programs.auto_choice.ways import GIVEN, OWN_WEIGHTS, Way
+from quorate.programs.auto_choice.ways import GIVEN, NO_GAIN, OWN_WEIGHTS, Way
 from quorate.programs.common.status import describe_duration, format_seconds, is_verbose, name_next_step
 from quorate.training.script import Data, Script
 
@@ -28,6 +29,8 @@ def _describe_training(way: Way, workers: int, has_nodes: bool, data: Data) -> s
         exchange = "exchange compressed weight changes while they compute"
     elif not way.is_synchronous:
         exchange = "average their weights periodically"
+    elif 0 < way.bits < EXACT:
+        exchange = f"average their coded gradients (bits={way.bits}) in each step"
     elif way.codec in (GIVEN, DENSE):
         exchange = "average their gradients in each step"
     else:
@@ -36,18 +39,18 @@ def _describe_training(way: Way, workers: int, has_nodes: bool, data: Data) -> s
         exchange += ", since the optimizer rules out faster methods"
     division = data.division
     who = f"{workers} {'nodes' if has_nodes else 'workers'}"
-    if way.parts > 1 and way.is_synchronous:
+    if way.is_on_time:
         result = ""
-        if way.codec in (GIVEN, DENSE):
+        if way.codec in (GIVEN, DENSE) and way.bits in (0, EXACT):
             result = ", which gives one machine's model"
         if result and not (data.has_same_data or division.is_given):  # a loop over a range shows no data
             result += " if each worker draws from all the data, with one machine's number of steps"
         return f"{who} divide each step of one machine, and {exchange}{result}"
-    pieces = division.agreed
-    own = pieces.count_own(way.parts or 1) * pieces.joined
-    if own < pieces.total and not division.is_given:
-        unit = "micro-batches" if pieces.micro_batches > 1 else "rows"
-        return f"{who} each compute {round(own, 1):g} of a step's {pieces.total} {unit}, and {exchange}"
+    if way.reason == NO_GAIN:
+        exchange += (
+            f". Dividing the steps would gain nothing: with the gradients, a step would take {way.evidence:.1f} times"
+            " as long as one machine's"
+        )
     return f"{who} train on different batches, and {exchange}"
 
 
@@ -130,7 +133,7 @@ class LoopReport:
         self._training = training
         text = f"{name_next_step(script, done)}: {training}"
         if way.seconds and not is_restored:
-            saves_steps = script.has_clock and not (way.is_synchronous and way.parts > 1)
+            saves_steps = script.has_clock and not way.is_on_time
             text += f". A step takes {describe_duration(way.seconds, script.outlook, saves_steps=saves_steps)}"
             script.outlook.was_timed = True
         self._print(text)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
 from functools import cached_property
-from math import ceil, inf
+from math import ceil
 from statistics import fmean
 from typing import Self
 
@@ -89,7 +89,9 @@ class Choice:
         if not done:
             return cls(Way(), first)
         way, timings = Way.from_state(state), Timings.from_state(state) if "timings" in state else None
-        if timings is not None and len(timings.rates) == size:
+        if way.streams and way.parts > 1:  # up to release 0.9, a stream could be divided
+            way = replace(way, parts=1.0)
+        elif timings is not None and len(timings.rates) == size:
             return cls(way, Limits.from_state(leaf(state, "limits")), timings, int(leaf(state, "due")))
         # The checkpoint is of other workers, or of a version that did not measure drift: start anew soon.
         if not way.uses_all:
@@ -180,7 +182,6 @@ class Policy(ABC):
             has_clock=script is not None and script.has_clock,
             processes=fmean(processes or (1,)),
             pieces=pieces,
-            most_parts=inf if script is None else script.max_gain or inf,
         )
 
     def _limit_period(self, period: int) -> int:
@@ -195,7 +196,9 @@ class Policy(ABC):
         if before.timings is None:
             return drift, taken, before.limits
         limits = before.limits
-        if node.watches_updates:
+        if before.way.is_on_time:  # the workers have one model and one machine's batches, so nothing can drift
+            taken = max(await gather_scalar(node.worker, self.training, node.step_seconds()))
+        elif node.watches_updates:
             settings = (before.way.drift_period, self.optimizer._memory.momentum)
             drift, taken = await node.monitor.measure_updates(node.worker, node.weight, node.step_seconds(), *settings)
             drift = self._correct_drift(drift)
@@ -205,6 +208,8 @@ class Policy(ABC):
             drift, taken = await node.monitor.measure(node.worker, node.weight, node.step_seconds())
             drift = self._correct_drift(drift)
         taken = follow_first_shard(self.training, taken)
+        if before.way.is_on_time:
+            return drift, taken, limits
         return drift, taken, limits.adapt_to_drift(drift, before.way, node.done, self.training.any_data)
 
     def _correct_drift(self, drift: Drift) -> Drift:

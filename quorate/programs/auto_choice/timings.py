@@ -21,7 +21,6 @@ from quorate.core.messages import Message
 from quorate.core.node import MAX_FULL_MESH, Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaf
-from quorate.exchange.aggregators.common.properties import is_mean
 from quorate.exchange.codecs.common.properties import get_independent_block
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
@@ -175,6 +174,10 @@ class Forecaster:
         """Return each exchange's measured time, or the given estimate if it has not been timed."""
         return [timed if timed >= 0 else other for timed, other in zip(self.timings.timed, untimed, strict=True)]
 
+    def forecast_first_exchange(self) -> float:
+        """Return the seconds of the least lossy exchange, which is the user's own if one is given."""
+        return self._exchange_seconds(self._estimates)[0]
+
     def best(self, longest: int, compression: int) -> Way:
         """Return the best strategy within the limits, without further measurements; see `Options.best`."""
         return self.options.best(self._exchange_seconds(self._estimates), longest, compression)
@@ -241,8 +244,7 @@ def forecast_streams(
 ) -> list[Link]:
     """Return the times of `streaming_sgd`; [] if the recipe's own exchange, the model or idle workers rule it out."""
     like = training.initial()
-    is_default = isinstance(exchange.codec, Identity) and is_mean(exchange.aggregator)
-    if not is_default or exchange.collective is not backend or exchange.adversary is not None:
+    if not exchange.is_default:
         return []
     if timings.left_out or like.is_complex() or not can_stream(like):
         return []

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from math import ceil, inf
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import torch
 from torch import Tensor
@@ -23,7 +23,6 @@ from quorate.programs.local_steps.planner import (
     IN_GROUP,
     Link,
     Workers,
-    count_exact_steps,
     count_stale_steps,
     count_streamed_steps,
     plan_rounds,
@@ -61,8 +60,11 @@ _REASONS = (
     "compression is limited, as stronger compression would hold back the gradients of about {:.0f} steps",
     "local steps or stronger compression would be faster, but by forecast end with a worse model",
     "the optimizer keeps its own copy of the weights, or lets them drift, which would undo the averages of local steps",
+    "dividing the steps gains nothing: with the gradients, a step would take {:.1f} times as long as a whole one",
 )
-NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR, FINAL_LOSS, OWN_WEIGHTS = range(len(_REASONS))
+NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR, FINAL_LOSS, OWN_WEIGHTS, NO_GAIN = range(
+    len(_REASONS)
+)
 
 
 def step_overhead(codec: str = DENSE, period: int = 1, mixed: bool = False) -> float:
@@ -95,6 +97,7 @@ class Way:
         evidence: the measured value behind the reason.
         lookahead: that of `streaming_sgd`, as are `interval` and `adaptive_rate`.
         parts: those into which the workers divide a script's step; 0 if that has not been decided.
+        bits: those of `quorate.exchange.coded`, if that takes the place of the codec and the collective; otherwise 0.
     """
 
     alone: int = -1
@@ -112,6 +115,7 @@ class Way:
     interval: int = 1
     adaptive_rate: bool = False
     parts: float = 0.0
+    bits: int = 0
 
     @classmethod
     def from_rounds(cls, rounds: Rounds, size: int, is_coarse: bool = False) -> Self:
@@ -188,6 +192,7 @@ class Way:
             "lookahead",
             "interval",
             "adaptive_rate",
+            "bits",
         )
         has_same_parts = max(1.0, self.parts) == max(1.0, other.parts)
         return has_same_parts and all(getattr(self, name) == getattr(other, name) for name in names)
@@ -207,8 +212,8 @@ class Way:
         """Return the strategy and its forecast as tensors, to be committed."""
         parts = _CODECS.index(self.codec), _COLLECTIVES.index(self.collective)
         of_stream = [self.lookahead, self.interval, self.adaptive_rate]
-        if self.parts > 1:
-            of_stream.append(self.parts)
+        if self.parts > 1 or self.bits:
+            of_stream += [self.parts, self.bits]
         return {
             "way": torch.tensor(
                 [self.alone, self.period, *parts, self.until, self.overlap, *self.left_out], device="cpu"
@@ -222,11 +227,34 @@ class Way:
     def from_state(cls, state: Tree) -> Self:
         """Restore a strategy from committed state, with defaults for values that earlier versions did not store."""
         alone, period, codec, collective, until, *rest = leaf(state, "way").tolist()
-        forecast = [*leaf(state, "forecast").tolist(), *[0.0] * 6]
-        seconds, gain, reason, evidence, ahead, interval, adapts, parts = forecast[:8]
+        forecast = [*leaf(state, "forecast").tolist(), *[0.0] * 7]
+        seconds, gain, reason, evidence, ahead, interval, adapts, parts, bits = forecast[:9]
         names, overlap = (_CODECS[codec], _COLLECTIVES[collective]), rest[0] if rest else 0
         way = cls(alone, period, *names, until, seconds, gain, overlap, tuple(rest[1:]), int(reason), evidence, ahead)
-        return replace(way, interval=int(interval) or 1, adaptive_rate=bool(adapts), parts=parts)
+        return replace(way, interval=int(interval) or 1, adaptive_rate=bool(adapts), parts=parts, bits=int(bits))
+
+    @property
+    def is_on_time(self) -> bool:
+        """Whether the workers divide one machine's step, and average their gradients."""
+        return self.is_synchronous and self.parts > 1
+
+    def describe_plan(self) -> dict[str, Any]:
+        """Return the table of a fixed program that does the same in a script."""
+        plan: dict[str, Any] = {"name": "synchronous_sgd"}
+        if self.streams:
+            plan = {"name": "streaming_sgd", **asdict(self.rounds)}
+        elif not self.is_synchronous:
+            plan = {"name": "local_sgd", "period": self.period, "overlap": self.overlap}
+        if self.is_on_time:
+            plan["divide"] = True
+        if self.bits:
+            plan["bits"] = self.bits
+        if self.codec not in (GIVEN, DENSE):
+            name, _, rank = self.codec.partition(" ")
+            plan["codec"] = {"name": name, "rank": int(rank)} if rank else name
+        if self.collective not in (GIVEN, "backend") and not self.streams:
+            plan["sparse_collective" if self.collective == SCATTERED else "collective"] = self.collective
+        return plan
 
     def __str__(self) -> str:
         """Describe the training strategy in words, with the reason for choosing it."""
@@ -243,6 +271,8 @@ class Way:
             if self.adaptive_rate:
                 overlap += ", adaptive rate"
         codec = "" if self.codec == DENSE else self.codec.replace(" ", " of rank ")
+        if self.bits:
+            codec = f"bits={self.bits}"
         collective = "" if self.collective == "backend" else self.collective
         if self.seconds and not reason:
             reason = ": the fastest way on these machines, by forecast"
@@ -300,19 +330,11 @@ class Options:
     keeps_loss: bool = True
     must_stream: bool = False
 
-    @property
-    def divides_exactly(self) -> bool:
-        """Whether the strategies that average gradients compute one machine's batch together."""
-        return self.workers.pieces.can_average(self.workers.all_processes)
-
     def count_steps(self, way: Way) -> float:
         """Return the forecast steps that a strategy needs to make the progress of one synchronous step."""
         if way.streams:
-            workers = self.workers.divide(way.parts or 1)
-            return _LOCAL * count_streamed_steps(way.rounds, way.codec == STREAMED[-1], workers, IN_GROUP)
+            return _LOCAL * count_streamed_steps(way.rounds, way.codec == STREAMED[-1], self.workers, IN_GROUP)
         steps = step_overhead(way.codec, way.period + way.overlap, self.mixed)
-        if way.parts > 1:
-            steps *= count_exact_steps(self.workers)
         if way.period > 1:
             age = way.period / 2 + way.overlap
             steps = max(steps * _LOCAL, count_stale_steps(age, self.workers))
@@ -336,10 +358,11 @@ class Options:
         """
         allowed = list(self._allowed_strategies(exchanging, longest, compression))
         chosen = self._find_cheapest(allowed)
-        streamed = self._best_stream(max(longest, self.longest_cycle))
+        streamed = self.best_stream(max(longest, self.longest_cycle))
         if streamed is not None and self.must_stream:
             return streamed
-        if streamed is not None and self.cost(streamed) < self._find_margin(chosen) * self.cost(chosen):
+        margin = _CLEARLY_STREAMED if chosen.is_exact else 1.0
+        if streamed is not None and self.cost(streamed) < margin * self.cost(chosen):
             chosen = streamed
         if self.keeps_loss and self.count_steps(chosen) > _NOTICEABLE:
             exact = self._find_cheapest([each for each in allowed if each.is_exact])
@@ -349,14 +372,6 @@ class Options:
             return replace(chosen, gain=self.alone / self.cost(chosen))
         return chosen
 
-    def _find_margin(self, way: Way) -> float:
-        """Return the share of a strategy's cost below which a stream replaces it."""
-        if way.parts <= 1:
-            return _CLEARLY_STREAMED if way.is_exact else 1.0
-        # Only a slow link is a reason to give up one machine's steps, and not that some shares are a piece larger.
-        share = max(1.0, self.workers.pieces.total / way.parts)
-        return share / ceil(share) / _NOTICEABLE
-
     def _beats_one_machine(self, way: Way) -> bool:
         """Return whether a strategy is forecast to be at least twice as fast as one machine."""
         return 2 * self.cost(way) < (self.alone or self.workers.size * self.workers.step_seconds)
@@ -365,13 +380,11 @@ class Options:
         """Return the cheapest of the strategies; an earlier one wins if it is nearly as cheap."""
         chosen = replace(self.ways[0], seconds=inf)
         for way in ways:
-            # Unrounded gradients of a divided step give one machine's model, which is worth more time.
-            gives_up_exactness = chosen.parts > 1 and chosen.codec == DENSE != way.codec
-            if self.cost(way) < (_CLEARLY_STREAMED if gives_up_exactness else _CLEARLY) * self.cost(chosen):
+            if self.cost(way) < _CLEARLY * self.cost(chosen):
                 chosen = way
         return chosen
 
-    def _best_stream(self, longest: float) -> Way | None:
+    def best_stream(self, longest: float) -> Way | None:
         """Return the cheapest way to stream with a period of at most `longest` steps, if there is one."""
         if longest < PERIODS[1]:  # on such data, even the freshest local steps do harm
             return None
@@ -381,16 +394,12 @@ class Options:
         if best is None:
             return None
         way = Way.from_rounds(best.rounds, self.workers.size, best.link.is_coarse)
-        return replace(way, seconds=best.seconds, parts=best.parts if self.workers.pieces.total > 1 else 0.0)
+        return replace(way, seconds=best.seconds)
 
     def _allowed_strategies(self, exchanging: Sequence[float], longest: int, compression: int) -> Iterator[Way]:
         """Yield each allowed combination of exchange, period and overlap, with its forecast step time."""
         computing = self.workers.step_seconds
         for number, (way, exchange) in enumerate(zip(self.ways, exchanging, strict=True)):
-            if self.divides_exactly:
-                if way.codec not in LOW_RANK:
-                    yield replace(way, seconds=self.workers.exact_seconds + exchange, parts=self.workers.all_processes)
-                continue
             if way.codec in LOW_RANK[compression:]:
                 continue
             # The errors of local steps and of strong compression would add up, so they are not combined.

@@ -31,7 +31,6 @@ from tests.loops.work.accumulating_scripts import (
     run_text,
 )
 from tests.loops.work.drawn_cases import name_case
-from tests.loops.work.scripts import STREAM
 
 EXACT = partial(quorate.distributed, divide=True)
 MEASURE = choice.Chooser._measure
@@ -87,42 +86,24 @@ def case_averaged_gradients_give_one_machines_weights_and_rates(folder):
     for seed, habits in list_drawn():
         with name_case(f"seed {seed}: {habits}"):
             plain = run_script(habits)
-            run = run_script(habits, EXACT)
+            run = run_script(habits, partial(EXACT, bits=32 if seed % 2 else None))
             require_one_machines_model(plain, run)
             own = max(ceil(habits.count / dist.get_world_size()), 1 + habits.zeroes_first)
             if habits.loss == "mean":  # a script that scales its gradients keeps some steps whole
                 assert len(run.batches) <= len(plain.batches) * own / habits.count + 3 * habits.count + 12
 
 
-def case_streams_keep_one_machines_schedule_and_the_size_of_its_gradients(folder):
-    join()
-    for seed, habits in list_drawn():
-        with name_case(f"seed {seed}: {habits}") as patch:
-            warnings.filterwarnings("ignore", ".*is skipped at times")
-            habits = habits._replace(optimizer="SGD", clips="never" if habits.clips == "the step" else habits.clips)
-            patch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_: 1.0)
-            patch.setattr("quorate.programs.scaling.rule.count_small_steps", lambda *_: 1.0)
-            plain = run_script(habits)
-            run = run_script(habits, partial(quorate.distributed, **STREAM, divide=True))
-            require_one_machines_schedule(plain, run)
-            assert len(run.batches) < len(plain.batches) or (habits.zeroes_first and habits.count < 3)
-            start = torch.tensor(Run().get_weights())
-            distances = [(torch.tensor(each.weights) - start).norm() for each in (run, plain)]
-            assert 0.75 < distances[0] / distances[1] < 1.3
-
-
-def case_auto_averages_on_a_fast_link_and_streams_on_a_slow_one(folder):
+def case_auto_divides_on_a_fast_link_and_streams_whole_steps_if_that_gains_nothing(folder):
     join()
     size = dist.get_world_size()
-    for bits, count in [(1e6, 2 * size), (1e6, size + 1), (16, 2 * size)]:
+    for bits, count in [(1e6, 2 * size), (1e6, size + 1), (1, 2 * size)]:
         habits = Habits(count=count, length=6 * count, optimizer="AdamW", clips="the step", loader="own generator")
         plain = run_script(habits)
         with name_case(f"{count} micro-batches at {bits} bits") as patch:
             set_link(patch, bits)
             run, log = run_with_log(habits.write(), partial(quorate.distributed, program="auto"))
-        if bits == 16:
-            assert f"of a step's {count} micro-batches, and exchange compressed weight changes" in log, log
-            assert len(run.batches) < 0.7 * len(plain.batches), log
+        if bits == 1:
+            assert "Dividing the steps would gain nothing" in log, log
             require_one_machines_schedule(plain, run)
         else:
             assert "which gives one machine's model" in log, log
@@ -185,10 +166,10 @@ def case_a_slow_first_batch_does_not_change_the_plans_of_auto(folder):
     assert slow[2:] == even[1:], (slow, even)
 
 
-def case_a_setting_forbids_or_fixes_the_division(folder):
+def case_a_setting_forbids_the_division(folder):
     join()
     text = write_loop("run.loss(batch, 'mean').backward()")
-    for settings, own in [({"divide": False}, 4), ({"max_gain": 1}, 4), ({"divide": 2}, 2)]:
+    for settings, own in [({"divide": False}, 4), ({"max_gain": 1}, 4)]:
         with name_case(str(settings)) as patch:
             set_link(patch, 16)
             steps = []
@@ -293,8 +274,6 @@ def case_cut_batches_give_one_machines_model(folder):
     run = run_text(text, partial(quorate.distributed, cut_batches=True))
     require_one_machines_model(run_text(text), run)
     assert len(run.batches[2]) <= ceil(19 / dist.get_world_size())
-    streamed = run_text(text, partial(quorate.distributed, **STREAM, cut_batches=True, divide=2))
-    assert {len(each) for each in streamed.batches[2:]} == {10}
 
 
 def case_a_script_that_has_divided_its_batch_gets_one_machines_model(folder):

@@ -1,0 +1,145 @@
+"""The coded mean against the true one."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from quorate.exchange.coded import messages
+from quorate.exchange.coded.buckets import BITS, divide_model, make_buckets
+from quorate.exchange.coded.in_one_process import CodedMean
+from quorate.exchange.coded.rounding import Normal, rotate
+
+SHAPES = [(96, 64), (96,), (), (0, 3), (24, 8, 3, 3), (2, 700), (300, 256)]
+
+
+def draw(workers=3, shapes=SHAPES):
+    return [[torch.randn(each) for each in shapes] for _ in range(workers)]
+
+
+def flatten(tensors):
+    return torch.cat([each.flatten() for each in tensors])
+
+
+def find_mean(gradients):
+    return torch.stack([flatten(each) for each in gradients]).mean(0)
+
+
+@pytest.fixture(autouse=True)
+def seed():
+    torch.manual_seed(0)
+
+
+@pytest.mark.parametrize(("bits", "error"), [(1, 0.3634), (2, 0.1188), (3, 0.03744), (4, 0.01154)])
+def test_rounding_has_the_error_of_the_best_uniform_quantizer(bits, error):
+    # Max, "Quantizing for minimum distortion", 1960, table 2. The entries are not normal before the rotation.
+    values = torch.randn(400, 256) * torch.linspace(0.1, 2, 256)
+    code = Normal(256, bits, is_unbiased=False)
+    records, _ = code.encode(rotate(values), None)
+    assert (code.decode_and_rotate_back(records) - values).square().sum() / values.square().sum() == pytest.approx(
+        error, rel=0.06
+    )
+
+
+@pytest.mark.parametrize("bits", BITS)
+def test_the_means_add_up_to_the_true_ones_and_have_their_variance(bits):
+    coded = CodedMean(draw()[0], 3, bits)
+    true, decoded = [], []
+    for _ in range(40):
+        gradients = draw()
+        true.append(find_mean(gradients))
+        decoded.append(flatten(coded.average(gradients)))
+    true, decoded = torch.stack(true), torch.stack(decoded)
+    # What is missing is about one step's gradient, and not the root of 40 times that.
+    assert (decoded - true).sum(0).norm() < (1e-5 if bits == 32 else 1.8 / bits**0.5) * true[0].norm()
+    assert decoded[20:].norm() / true[20:].norm() == pytest.approx(1, abs=0.04)
+    assert bits <= 8 * coded.sent_bytes / true.shape[1] < bits + 0.7
+
+
+def test_the_main_axes_arrive_on_time():
+    left, right = torch.randn(128, 2), torch.randn(2, 96)
+    coded = CodedMean([torch.randn(128, 96)], 2, 1)
+    for step in range(30):
+        sharp = (-1) ** step * left @ right
+        (mean,) = coded.average([[sharp + 0.3 * torch.randn(128, 96)] for _ in range(2)])
+    # Two hops of a plain code with one bit would deliver (2 / pi) ** 2 of it.
+    assert (mean * sharp).sum() / sharp.square().sum() == pytest.approx(1, abs=0.03)
+
+
+def test_unused_rows_of_an_embedding_stay_zero_and_cost_next_to_nothing():
+    def draw_rows():
+        gradient = torch.zeros(4000, 24)
+        gradient[torch.randint(4000, (40,))] = torch.randn(40, 24)
+        return [gradient]
+
+    coded = CodedMean(draw_rows(), 2, 1)
+    for _ in range(8):
+        gradients = [draw_rows(), draw_rows()]
+        true = find_mean(gradients)
+        mean = flatten(coded.average(gradients))
+        assert not mean[true == 0].any()
+        assert (mean - true).norm() < 0.15 * true.norm()
+    assert 8 * coded.sent_bytes / len(true) < 0.3
+
+
+def test_a_huge_gradient_does_not_spoil_the_next_ones():
+    coded = CodedMean(draw()[0], 3, 1)
+    for step in range(14):
+        gradients = [[each * (1e6 if step == 8 else 1) for each in own] for own in draw()]
+        mean = flatten(coded.average(gradients))
+        assert step == 8 or mean.norm() < 1.5 * find_mean(gradients).norm()
+
+
+def test_any_number_of_threads_decodes_the_same_bits():
+    def decode_all(threads):
+        torch.set_num_threads(threads)
+        bucket = make_buckets(divide_model([(200, 300)]), 1, torch.empty(0))[0]
+        means = [torch.empty(200, 300) for _ in sent]
+        for message, mean in zip(sent, means, strict=True):
+            bucket.decode(messages.read(bucket.format, message), lambda _, mean=mean: mean)
+        return torch.stack(means)
+
+    (sender,) = make_buckets(divide_model([(200, 300)]), 1, torch.empty(0))
+    sent = []
+    for _ in range(12):
+        sent.append(messages.write(sender.format, sender.encode(lambda _: torch.randn(200, 300)), 3))
+        sender.decode(messages.read(sender.format, sent[-1]), lambda _: None)
+    before = torch.get_num_threads()
+    try:
+        assert torch.equal(decode_all(1), decode_all(4))
+    finally:
+        torch.set_num_threads(before)
+
+
+@pytest.mark.parametrize("change", [lambda each: each[:-1], lambda each: each + b"\0", lambda each: b""])
+def test_a_message_of_a_wrong_length_is_refused(change):
+    (bucket,) = make_buckets(divide_model([(96, 64), (96,)]), 1, torch.empty(0))
+    (message,) = messages.write(bucket.format, bucket.encode(draw(1)[0].__getitem__))
+    with pytest.raises(messages.DamagedMessage):
+        messages.Owner().average(bucket.format, [message, change(message)])
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("kind", "rate"), [(torch.optim.Adam, 1e-3), (torch.optim.SGD, 0.05)])
+def test_a_cautious_training_ends_better_than_the_plain_one_with_fewer_steps(kind, rate):
+    def train(steps, is_coded):
+        torch.manual_seed(0)
+        mixing = torch.randn(64, 64) * torch.arange(1, 65).rsqrt()[:, None] / 2
+        teacher, model = (nn.Sequential(nn.Linear(64, 96), nn.Tanh(), nn.Linear(96, 32)) for _ in range(2))
+        parameters = list(model.parameters())
+        optimizer = kind(parameters, rate)
+
+        def find_loss(x):
+            return (model(x @ mixing) - 3 * teacher(x @ mixing).detach()).square().sum(1).mean() / 8
+
+        held_out = torch.randn(2000, 64)
+        coded = CodedMean(parameters, 4, 1 if is_coded else 32)
+        for _ in range(steps):
+            gradients = [torch.autograd.grad(find_loss(x), parameters) for x in torch.randn(4, 16, 64)]
+            for parameter, gradient in zip(parameters, coded.average(gradients), strict=True):
+                parameter.grad = gradient
+            optimizer.step()
+        return find_loss(held_out).item()
+
+    assert train(100, is_coded=True) < train(85, is_coded=False)
