@@ -1,49 +1,67 @@
 """How much sooner scripts that accumulate end with `split_work`, beside PyTorch's own ways to divide their steps.
 
-QUORATE_DATA names the folder of the data. `--case rates` prints one machine's metric at several learning rates.
+QUORATE_DATA names the folder of the data. `--case quality` only computes the models of coded gradients with `--bits`,
+and `--case rates` prints one machine's metric at each `--rate`. These two need no emulated links, and no idle machine.
 
 Reading: Eight real processes train each of the [accumulating scripts](workloads.md#accumulating-scripts) with `"auto"`
-and `split_work`. The [budget](../benchmarks.md#budget) is that of one machine's whole step, which is padded by
-sleeping, since two cores cannot compute for eight machines. At 4 and 32 bits, it takes 1.6 s, and a round trip 20 ms.
-On the faster links, a round trip takes 0.4 ms. There, all workers exchange at the same moment and wait for the two
-cores, so the step is padded to 6.4 s.
+and `split_work`, at the script's rate and at a tenth of it. The *true speed-up* is the
+[speed-up](../benchmarks.md#speed-up), times the share of its steps with which one machine reaches the same metric, if
+that is below 1. The share is interpolated between one machine's runs with 100 %, 90 %, 80 % and so on of the steps.
 
-A run of 24 to 48 steps on the emulated links gives the time of the start and the end, and its second half gives the
-time of a step. Whole runs on loopback, with the settings that `"auto"` chose, then give the model and the number of
-steps, for each seed. The [speed-up](../benchmarks.md#speed-up) follows from both.
+The [budget](../benchmarks.md#budget) is that of one machine's whole step, which is padded by sleeping, since two cores
+cannot compute for eight machines. A third of the padding is in the forward pass. The rest is spread over the backward
+pass in proportion to the trained weights, without embeddings, which only look up rows. At 4 and 32 bits, a round trip
+takes 20 ms, and a step 1.6 s; it takes 3.2 s for `words` and `adapters`, and 6.4 s for `halves`, which need more of the
+cores. On the faster links, a round trip takes 0.4 ms, and a step 6.4 s.
 
-The rivals divide each step's micro-batches among the ranks, with PyTorch alone. DDP has one machine's model, in float32
-and nearly so in float16. PowerSGD is tried with ranks of 2 and 8, with the script's rate and half of it, and with the
-script's steps and 1.5 times as many. Its model comes from the hook in one process, which computes what eight would,
-with one seed. At 3,200 bits, only DDP is timed. The rivals' times leave out their start. The table names the fastest
-rival whose model is [as good](../benchmarks.md#as-good).
+Rows marked "whole runs" have the time and the model of whole runs on the emulated links. For the others, a run that
+stops after 18 to 24 steps gives the plan, the time of the start and the end, and the time of a step. The model of that
+plan comes from one process, which codes and averages the gradients as eight would. It uses a plain loop in place of a
+`Trainer`, and so does the one machine beside it. A plan with exact gradients has one machine's model.
+
+The rivals divide each step's micro-batches among the ranks, with PyTorch alone and the same padding. DDP has one
+machine's model, in float32 and nearly so in float16. PowerSGD is tried with ranks of 2 and 8, and with the script's
+steps and 1.5 times as many; at the script's rate, half of that rate is tried, too. Its model comes from the hook in one
+process, with one seed. At 3,200 bits, only DDP is timed. The tables name the fastest rival whose model is
+[as good](../benchmarks.md#as-good). The rivals' times leave out their start, and Quorate's include it. The model of
+`ddp_hook()` comes from eight real processes on loopback; it gets 1.5 times the steps if it is not as good without.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import re
-from collections.abc import Iterator
+from collections.abc import Sequence
 from importlib import import_module
 from itertools import product
-from math import ceil
 from pathlib import Path
 from statistics import geometric_mean, mean
 from typing import Any, NamedTuple
 
-from benchmarks.support import accumulating_script, accumulating_workloads, rented_lab
-from benchmarks.support.accumulating_script import MICRO_BATCHES, count_steps
+from benchmarks.support import accumulating_workloads, rented_lab
+from benchmarks.support.accumulating_runs import AccumulatingRuns, OneMachine, read_summary
+from benchmarks.support.accumulating_script import count_steps, has_trainer, list_trained
 from benchmarks.support.figures import figure, run
-from benchmarks.support.ordinary_runs import Job, Runs, watch
+from benchmarks.support.ordinary_runs import Job, Result
 from benchmarks.support.speed_ups import record_speed_up
+from quorate.exchange.coded.buckets import BITS, EXACT
 
-WORKLOADS = ("prose", "codes", "photos", "noise", "letters", "intents")
-_RIVAL_STEPS = 10
-_ALONE_SECONDS = 4.5
-_RANKS, _RATES, _LENGTHS = (2, 8), (1.0, 0.5), (1.0, 1.5)
-_TABLE = "budget and workload"
+WORKLOADS = (
+    *("prose", "codes", "photos", "noise", "letters", "intents", "cautious"),
+    *("halves", "words", "verses", "adapters"),
+)
+_DEEP, _DEEP_GOAL = "halves", 6.5  # at 32 bits
+_LEAST_SECONDS = {"halves": 6.4, "words": 3.2, "adapters": 3.2}  # of a step; with less, the two cores would limit it
+_PRELOADED = {
+    "intents": ("quorate.integrations.transformers",),
+    "adapters": ("quorate.integrations.transformers", "trl.trainer.sft_trainer"),
+}
+_WORKERS = 8
+_RANKS, _LENGTHS = (2, 8), (1.0, 1.5)
+_SHARE_OF_FLOAT16, _LEAD_OF_HOOK = 0.98, 2.0
+_TABLE = "budget, rate and workload"
 _SUMMARY = "eight machines, geometric mean"
+_HOOK_TABLE = "plain DDP at 32 bits, speed-up to one machine's quality"
 
 
 class Case(NamedTuple):
@@ -61,102 +79,133 @@ class Case(NamedTuple):
     way: str = "auto"
     nodes: tuple[int, ...] = ()
     seconds: float = 1.6
-    steps: int = 48
+    steps: int = 24
 
 
 CASES = {
-    "4": Case("4 bits", 4, "10ms", 4.0),
-    "32": Case("32 bits", 32, "10ms", 6.0),
-    "320": Case("320 bits", 320, "200us", 6.5, seconds=6.4, steps=24),
-    "3200": Case("3,200 bits", 3200, "200us", seconds=6.4, steps=24),
+    "4": Case("4 bits", 4, "10ms", 3.0, steps=18),
+    "32": Case("32 bits", 32, "10ms", 5.5),
+    "320": Case("320 bits", 320, "200us", 7.0, seconds=6.4, steps=18),
+    "3200": Case("3,200 bits", 3200, "200us", seconds=6.4, steps=18),
+    "hook": Case("32 bits", 32, "10ms", way="hook", steps=18),
     "nodes": Case("two nodes of four, 4 bits", 4, "10ms", nodes=(4, 4)),
     "federation": Case("with `federation=`, 4 bits", 4, "10ms", way="federation"),
 }
 
 
-class AccumulatingRuns(Runs):
-    """The `steps` of a result are the micro-batches that the first process has computed."""
+class Outcome(NamedTuple):
+    """Quorate's runs of one workload.
 
-    def find_workload(self, name: str) -> Any:
-        return getattr(accumulating_workloads, name.title())
+    Args:
+        metrics: One for each seed.
+        alone: The runs with which these are compared.
+        timed: The first run on the emulated links.
+    """
 
-    def _work(self, job: Job, ready: Any) -> None:
-        kind = watch(self.find_workload(job.workload), ready, unsettled=0.5)
-        accumulating_script.train(kind, job.way, job.share, job.rate, job.step, job.seed, json.loads(job.settings))
+    speed_up: float
+    metrics: list[float]
+    alone: OneMachine
+    timed: Result
 
 
 class Bench:
-    """The runs of one workload."""
+    """The runs of one workload at one rate. All rates share the short runs that give the times."""
 
-    def __init__(self, runs: Runs, workload: str, seeds: int, share: float) -> None:
-        self._runs = runs
+    def __init__(self, runs: AccumulatingRuns, workload: str, rate: float, options: argparse.Namespace) -> None:
         self.name = workload
-        self._kind = runs.find_workload(workload)
-        self._share = share
-        self._parameters = sum(each.numel() for each in self._kind().model.parameters() if each.requires_grad)
-        self._seeds = [Job(workload, seed=seed, share=share) for seed in range(seeds)]
-        self._steps = self._count_steps(share)
+        self._runs = runs
+        self._options = options
+        kind = runs.find_workload(workload)
+        self._parameters = sum(each.numel() for each in list_trained(kind()))
+        epochs, per_epoch = count_steps(kind, options.share)
+        self._steps = epochs * per_epoch
+        self._job = Job(workload, share=options.share, rate=rate)
+        self.script = OneMachine(runs, self._job)
+        self.loop = OneMachine(runs, self._job._replace(way="loop" if has_trainer(kind) else "alone"))
 
-    def _count_steps(self, share: float) -> int:
-        epochs, steps = count_steps(self._kind, share)
-        return epochs * steps
+    def _list_seeds(self, job: Job) -> list[Job]:
+        return [job._replace(seed=seed) for seed in range(self._options.seeds)]
 
-    def _run_in_pairs(self, jobs: list[Job]) -> list[float]:
-        pairs = [self._runs.run_together(jobs[first : first + 2]) for first in range(0, len(jobs), 2)]
-        return [each.metric for pair in pairs for each in pair]
+    def list_coded(self, bits: int, workers: int = _WORKERS) -> list[Job]:
+        """Return the jobs that give the models of divided steps, one for each seed."""
+        if bits == EXACT or workers == 1:
+            return self.loop.list_jobs(self._options.seeds)
+        return self._list_seeds(
+            self._job._replace(way="coded", settings=json.dumps({"workers": workers, "bits": bits}))
+        )
 
-    def score_alone(self, share: float = 1.0, rate: float = 1.0, seeds: int = 3) -> list[float]:
-        """Return one machine's metric for some seeds."""
-        job = Job(self.name, share=share * self._share, rate=rate)
-        return self._run_in_pairs([job._replace(seed=seed) for seed in range(seeds)])
+    def _find_step(self, case: Case) -> float:
+        return self._options.step or max(case.seconds, _LEAST_SECONDS.get(self.name, 0))
 
-    def find_limit(self, reached: float) -> float:
-        """Return the worst metric that is as good as one machine's; further runs are made only if they matter."""
-        worst = max(self.score_alone())
-        return worst if reached <= worst else max(worst, mean(self.score_alone(0.9)))
+    def _put_on_links(self, case: Case, way: str, **settings: Any) -> Job:
+        step = self._find_step(case)
+        link = (round(case.bits * self._parameters / step / 1000), case.delay)
+        machines = {"workers": len(case.nodes) or _WORKERS, "nodes": case.nodes, "link": link}
+        return self._job._replace(way=way, step=step, settings=json.dumps(settings), **machines)
 
-    def _make_timed(self, case: Case, steps: int, **fields: Any) -> Job:
-        link = (round(case.bits * self._parameters / case.seconds / 1000), case.delay)
-        many = {"way": case.way, "workers": len(case.nodes) or 8, "nodes": case.nodes, "link": link}
-        many["rate"] = 0.1  # the warm-up of so short a run would not suit the script's rate
-        return Job(self.name, share=steps / self._count_steps(1.0), step=case.seconds)._replace(**many | fields)
+    def _run_shortly(self, case: Case) -> Result:
+        job = self._put_on_links(case, case.way, stop=self._options.steps or case.steps)
+        return self._runs.run(job._replace(rate=1.0))
 
     def time_alone(self, case: Case) -> float:
-        """Return the seconds of one machine."""
-        steps = ceil(_ALONE_SECONDS / case.seconds)
-        timed = self._runs.run(Job(self.name, share=steps / self._count_steps(1.0), step=case.seconds))
-        return timed.count_seconds(MICRO_BATCHES * self._steps)
+        """Return the seconds of one machine. A longer padding only adds its sleep, so one run serves all cases."""
+        timed = self._runs.run(self._job._replace(rate=1.0, step=1.6, settings=json.dumps({"stop": 2})))
+        return self._steps * (timed.step_seconds + self._find_step(case) - 1.6)
 
-    def measure(self, case: Case) -> tuple[list[float], list[float], str]:
-        """Return Quorate's speed-up and metric for each seed, and the strategy that it has chosen."""
-        job = self._make_timed(case, case.steps)
-        timed = self._runs.run(job)
-        strategy = re.findall(r"^step \d+: ((?:streaming|synchronous)_sgd[^:;\n]*)", timed.log, re.MULTILINE)[-1]
-        settings = json.dumps(_read_settings(strategy, case.nodes))
-        whole = {"way": "auto", "workers": job.workers, "nodes": case.nodes, "settings": settings}
-        is_exact = json.loads(settings)["codec"] is None  # and so the model is that of one machine's first seed
-        seeds = self._seeds[:1] if is_exact else self._seeds
-        results = [self._runs.run(each._replace(**whole)) for each in seeds]
-        speed_ups = [self.time_alone(case) / timed.count_seconds(each.steps) for each in results]
-        return speed_ups, [each.metric for each in results], strategy
+    def measure_whole(self, case: Case) -> Outcome:
+        """Return the outcome of whole runs on the emulated links."""
+        jobs = self._list_seeds(self._put_on_links(case, case.way))
+        results = [self._runs.run(each) for each in jobs]
+        speed_up = self.time_alone(case) / mean(each.seconds for each in results)
+        return Outcome(speed_up, self._runs.score(jobs), self.script, results[0])
 
-    def time_rival(self, case: Case, way: str, length: float = 1.0, settings: str = "{}") -> float:
-        """Return the speed-up of a rival that makes `length` times the script's steps."""
-        steps = _RIVAL_STEPS
-        if way != "powersgd" and case.bits < 64 and not case.nodes:  # whose steps take very long, and all equally so
-            steps = 3
-        job = self._make_timed(case, steps, way=way, settings=settings)
+    def measure(self, case: Case) -> Outcome:
+        """Return the outcome of a short run on the emulated links, and of whole runs without them."""
+        timed = self._run_shortly(case)
+        summary = read_summary(timed)
+        plan = summary["plan"]
+        is_divided = plan["name"] == "synchronous_sgd" and plan.get("divide") and not plan.get("codec")
+        if is_divided and not case.nodes:
+            jobs = self.list_coded(plan.get("bits") or EXACT, summary["workers"])
+            steps = self._steps
+            alone = self.loop
+        else:  # only real processes give the model and the number of steps of any other plan
+            jobs = self._list_seeds(self._put_on_links(case, case.way, program=plan)._replace(step=0.0, link=None))
+            steps = round(mean(self._runs.run(each).steps for each in jobs))
+            alone = self.script
+        return Outcome(self.time_alone(case) / timed.count_seconds(steps), self._runs.score(jobs), alone, timed)
+
+    def measure_hook(self, case: Case) -> tuple[float, bool]:
+        """Return the speed-up of DDP with Quorate's hook, and whether its model is as good."""
+        timed = self._run_shortly(case)
+        for length in _LENGTHS:
+            job = self._job._replace(way="hook", workers=_WORKERS, share=length * self._job.share)
+            metrics = self._runs.score(self._list_seeds(job))
+            is_as_good = mean(metrics) <= self.loop.find_limit(metrics)
+            if is_as_good:
+                break
+        return self.time_alone(case) / timed.count_seconds(round(length * self._steps)), is_as_good
+
+    def time_rival(self, case: Case, way: str, **settings: Any) -> float:
+        """Return the speed-up of a rival that makes the script's steps."""
+        is_slow = way != "powersgd" and case.bits < 64 and not case.nodes  # its steps are long, and all equally so
+        job = self._put_on_links(case, way, stop=3 if is_slow else 6, **settings)._replace(rate=1.0)
         if case.nodes:
             job = job._replace(workers=1, nodes=case.nodes[:1], link=None)
-        own = MICRO_BATCHES // (sum(job.nodes) or job.workers)
-        return self.time_alone(case) / (self._runs.run(job).step_seconds * own * length * self._steps)
+        return self.time_alone(case) / (self._runs.run(job).step_seconds * self._steps)
 
-    def _list_compressed(self, case: Case) -> Iterator[tuple[float, str, Job]]:
-        """Yield the speed-up and the name of each setting of PowerSGD, with the job that gives its model."""
-        for rank, length, rate in product(_RANKS if case.bits < 1000 else (), _LENGTHS, _RATES):
-            job = Job(self.name, "powersgd", share=length * self._share, rate=rate, settings=json.dumps({"rank": rank}))
+    def _list_compressed(self, case: Case) -> list[tuple[float, str, Job]]:
+        """Return the speed-up and the name of each setting of PowerSGD, with the job that gives its model."""
+        if case.bits > 1000 or self._options.rivals != "all":
+            return []
+        rates = (1.0, 0.5) if self._job.rate == 1 else (self._job.rate,)
+        found = []
+        for rank, length, rate in product(_RANKS, _LENGTHS, rates):
+            speed_up = self.time_rival(case, "powersgd", rank=rank, only_timed=True) / length
             name = f"PowerSGD of rank {rank}" + (f", {length} times the steps" if length != 1 else "")
-            yield self.time_rival(case, "powersgd", length, json.dumps({"rank": rank, "only_timed": True})), name, job
+            job = self._job._replace(way="powersgd", share=length * self._job.share, rate=rate)
+            found.append((speed_up, name, job._replace(settings=json.dumps({"rank": rank}))))
+        return sorted(found, key=lambda each: -each[0])
 
     def _time_ddp(self, case: Case) -> tuple[float, str]:
         found = [(self.time_rival(case, "ddp_fp16"), "DDP with float16")]
@@ -170,92 +219,160 @@ class Bench:
             return self.time_rival(case, "ddp"), "DDP on one node"
         # At 4 bits, DDP's steps are over five times as long as one machine's.
         least = self._time_ddp(case)[0] if case.bits > 4 else 0.0
-        rivals = sorted(self._list_compressed(case), key=lambda each: -each[0])
-        rivals = [each for each in rivals if each[0] > least]
-        for number, (speed_up, name, _) in enumerate(rivals):
-            metric = self._run_in_pairs([each[2] for each in rivals[: number // 2 * 2 + 2]])[number]
-            if metric <= self.find_limit(metric):
-                return speed_up, name
+        for speed_up, name, job in self._list_compressed(case):
+            if speed_up > least:
+                metrics = self._runs.score([job])
+                if metrics[0] <= self.loop.find_limit(metrics):
+                    return speed_up, name
         return self._time_ddp(case)
 
 
-def _read_settings(strategy: str, nodes: tuple[int, ...]) -> dict[str, Any]:
-    """Return the arguments of `quorate.distributed` for a strategy that `auto` has printed."""
-    if strategy.startswith("synchronous"):
-        codec = re.search(r"bf16|int8|int4", strategy)
-        settings = {"program": "synchronous_sgd", "divide": True, "codec": codec and codec[0]}
-        return settings | ({"sparse_collective": "reduce_scatter"} if "reduce_scatter" in strategy else {})
-    fragments, interval = re.findall(r"(\d+) fragments?(?:, a round every (\d+) steps)?", strategy)[0]
-    parts = re.search(r"steps in ([\d.]+) parts", strategy)
-    return {
-        "program": "streaming_sgd",
-        "fragments": int(fragments),
-        "interval": int(interval or 1),
-        "overlap": int(interval or 1),
-        "adaptive_rate": True,
-        "codec": "sparse_sign" if "sparse_sign" in strategy else "int2",
-        "scatter": not nodes,
-        "divide": round(float(parts[1]) if parts else 1) * max(nodes, default=1),
-    }
+def _name_rate(rate: float) -> str:
+    return {1.0: "own rate", 0.1: "a tenth of the rate"}.get(rate, f"{rate:g} times the rate")
 
 
-def record_case(case: Case, benches: list[Bench], has_rivals: bool) -> None:
+def _record_cell(table: str, row: str, column: str, value: float | str, goal: float | None = None) -> None:
+    """Record a number or a method's name."""
+    place = {"table": table, "row": row, "column": column}
+    if isinstance(value, str):
+        figure(f"{row}: {column}", None, text=f"`{value}`", **place)
+    else:
+        figure(f"{row}: {column}", value, goal, text=f"{value:.2f}", **place)
+
+
+def _record_count(table: str, row: str, column: str, are_met: Sequence[bool]) -> None:
+    text = f"{sum(are_met)} of {len(are_met)}"
+    figure(f"{row}: {column}", sum(are_met), len(are_met), table=table, row=row, column=column, text=text)
+
+
+def _find_mean(values: Sequence[float]) -> float:
+    return geometric_mean(values) if all(values) else 0.0
+
+
+def _describe_plan(summary: dict[str, Any]) -> str:
+    plan = summary["plan"]
+    words = [f"bits={plan['bits']}" if plan.get("bits") else plan["name"]]
+    if summary["workers"] != _WORKERS:
+        words.append(f"workers={summary['workers']}")
+    return ", ".join(words)
+
+
+def record_case(case: Case, label: str, benches: Sequence[Bench], options: argparse.Namespace) -> None:
     """Record a row for each workload, and their summary."""
-    ours, rivals, shares = [], [], []
-    good = short = 0
+    is_whole = options.whole or case.way == "federation"  # whose summary does not say what "auto" has chosen
+    label = f"{case.label}, {label}" + (", whole runs" if is_whole else "")
+    speed_ups, true_speed_ups, are_good, rivals, over_float16 = [], [], [], [], []
     for bench in benches:
-        speed_ups, metrics, strategy = bench.measure(case)
-        limit = bench.find_limit(mean(metrics))
-        row = f"{case.label}: {bench.name}"
-        record_speed_up(row, speed_ups, metrics, limit, table=_TABLE, row=row, strategy=strategy)
-        ours.append(mean(speed_ups))
-        good += mean(metrics) <= limit
-        short += mean(metrics) > limit and mean(metrics) > mean(bench.score_alone(0.8))
-        if has_rivals and case.way == "auto":
+        row = f"{label}: {bench.name}"
+        speed_up, metrics, alone, timed = bench.measure_whole(case) if is_whole else bench.measure(case)
+        limit = alone.find_limit(metrics)
+        speed_ups.append(speed_up)
+        true_speed_ups.append(speed_up * alone.find_share(metrics))
+        are_good.append(mean(metrics) <= limit)
+        goal = _DEEP_GOAL if (bench.name, case) == (_DEEP, CASES["32"]) else None
+        _record_cell(_TABLE, row, "true speed-up", true_speed_ups[-1], goal)
+        summary = read_summary(timed)
+        context = {"summary": summary, "step_seconds": timed.step_seconds, "idle_cores": timed.idle}
+        record_speed_up(row, [speed_up], metrics, limit, table=_TABLE, row=row, **context)
+        _record_cell(_TABLE, row, "plan", _describe_plan(summary))
+        if options.rivals != "none" and case.way == "auto":
+            rival, name = bench.find_best_rival(case)
+            rivals.append(rival)
+            _record_cell(_TABLE, row, "best rival", rival)
+            _record_cell(_TABLE, row, "the rival's method", name)
             if case.bits > 1000:
-                shares.append(ours[-1] / bench.time_rival(case, "ddp"))
-            speed_up, name = bench.find_best_rival(case)
-            rivals.append(speed_up)
-            figure(f"{row}: rival", speed_up, table=_TABLE, row=row, column="best rival", text=f"{speed_up:.2f}")
-            figure(f"{row}: method", None, table=_TABLE, row=row, column="the rival's method", text=f"`{name}`")
-    place = {"table": _SUMMARY, "row": case.label}
-    speed_up = geometric_mean(ours)
-    figure(f"{case.label}: speed-up", speed_up, case.goal, column="speed-up", text=f"{speed_up:.2f}", **place)
+                over_float16.append(true_speed_ups[-1] / bench.time_rival(case, "ddp_fp16"))
+    _record_cell(_SUMMARY, label, "true speed-up", _find_mean(true_speed_ups), case.goal)
+    _record_cell(_SUMMARY, label, "speed-up", _find_mean(speed_ups))
+    _record_count(_SUMMARY, label, "as good", are_good)
     if rivals:
-        rival = geometric_mean(rivals)
-        figure(f"{case.label}: rival", rival, column="best rival", text=f"{rival:.2f}", **place)
-    if shares:
-        share = geometric_mean(shares)
-        figure(f"{case.label}: DDP", share, 0.95, column="speed over DDP with float32", text=f"{share:.2f}", **place)
-    figure(f"{case.label}: as good", good, column="as good", text=f"{good} of {len(benches)}", **place)
-    column = "worse than one machine with 80 % of its steps"
-    figure(f"{case.label}: too short", short, 0, at_least=False, column=column, text=str(short), **place)
+        _record_cell(_SUMMARY, label, "best rival", _find_mean(rivals))
+    if over_float16:
+        _record_cell(_SUMMARY, label, "speed over DDP with float16", _find_mean(over_float16), _SHARE_OF_FLOAT16)
+    elif rivals:
+        are_ahead = [ours > theirs for ours, theirs in zip(true_speed_ups, rivals, strict=True)]
+        _record_count(_SUMMARY, label, "ahead of the best rival", are_ahead)
+
+
+def record_hook(case: Case, label: str, benches: Sequence[Bench]) -> None:
+    """Record plain DDP with Quorate's hook, beside the best of PyTorch's hooks."""
+    leads, are_good = [], []
+    for bench in benches:
+        row = f"{label}: {bench.name}"
+        speed_up, is_as_good = bench.measure_hook(case)
+        rival, name = bench.find_best_rival(case)
+        leads.append(speed_up / rival)
+        are_good.append(is_as_good)
+        _record_cell(_HOOK_TABLE, row, "`ddp_hook()`", speed_up)
+        _record_count(_HOOK_TABLE, row, "as good", [is_as_good])
+        _record_cell(_HOOK_TABLE, row, "PyTorch's best hook", rival)
+        _record_cell(_HOOK_TABLE, row, "its method", name)
+        _record_cell(_HOOK_TABLE, row, "times sooner", leads[-1])
+    _record_cell(_HOOK_TABLE, f"{label}: geometric mean", "times sooner", _find_mean(leads), _LEAD_OF_HOOK)
+    _record_count(_HOOK_TABLE, f"{label}: geometric mean", "as good", are_good)
+
+
+def print_quality(runs: AccumulatingRuns, label: str, benches: Sequence[Bench], options: argparse.Namespace) -> None:
+    """Print how good the models of coded gradients are."""
+    for bench in benches:
+        coded = [job for bits in options.bits for job in bench.list_coded(bits)]
+        runs.score([*coded, *bench.loop.list_jobs(options.seeds)])  # together, they keep more cores busy
+        for bits in options.bits:
+            metrics = runs.score(bench.list_coded(bits))
+            limit = bench.loop.find_limit(metrics)
+            print(
+                f"{bench.name}, {label}, bits={bits}: metric {mean(metrics):.5g},"
+                f" one machine {mean(bench.loop.score(options.seeds)):.5g}, limit {limit:.5g},"
+                f" {'as good' if mean(metrics) <= limit else 'NOT as good'},"
+                f" share of the steps {bench.loop.find_share(metrics):.2f}",
+                flush=True,
+            )
+
+
+def _parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="a tenth of one workload, one seed, and no rivals")
+    parser.add_argument("--case", nargs="+", choices=[*CASES, "quality", "rates"], default=list(CASES)[:5])
+    parser.add_argument("--workload", nargs="+", choices=WORKLOADS, default=WORKLOADS)
+    parser.add_argument("--rate", nargs="+", type=float, default=[1.0, 0.1], help="factors of the learning rate")
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--bits", nargs="+", type=int, choices=BITS, default=[1], help="those of the case `quality`")
+    parser.add_argument("--whole", action="store_true", help="take Quorate's time and model from whole runs")
+    parser.add_argument("--rivals", choices=["all", "ddp", "none"], default="all", help="`ddp` leaves out PowerSGD")
+    parser.add_argument("--share", type=float, default=1.0, help="share of each workload's steps")
+    parser.add_argument("--step", type=float, help="seconds of one machine's step, in place of the case's")
+    parser.add_argument("--steps", type=int, help="steps of a short run, in place of the case's")
+    parser.add_argument("--jobs", type=int, default=2, help="untimed runs of one process that are made at once")
+    parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
+    ways = ["auto", "federation", "hook", "coded"]
+    parser.add_argument("--repeat", nargs="+", choices=ways, default=[], help="ways whose stored runs are outdated")
+    parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
+    options = parser.parse_args()
+    if options.quick:
+        vars(options).update(case=["32"], workload=["letters"], rate=[0.1], seeds=1, share=0.1, rivals="none")
+    return options
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="a tenth of one workload, one seed, and no rivals")
-    parser.add_argument("--case", nargs="+", choices=[*CASES, "rates"], default=list(CASES)[:5])
-    parser.add_argument("--workload", nargs="+", choices=WORKLOADS, default=WORKLOADS)
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--no-rivals", action="store_true")
-    parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
-    parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
-    options = parser.parse_args()
-    runs = AccumulatingRuns(rented_lab.require_lab(options.netlab, *accumulating_workloads.FILES), options.store, None)
-    if options.quick:
-        record_case(CASES["320"], [Bench(runs, "letters", 1, 0.1)], has_rivals=False)
-        return
-    if "intents" in options.workload:
-        import_module("quorate.integrations.transformers")  # once, for all processes
-    benches = [Bench(runs, each, options.seeds, 1.0) for each in options.workload]
-    for name in options.case:
-        if name != "rates":
-            record_case(CASES[name], benches, not options.no_rivals)
-            continue
-        for bench in benches:
-            jobs = [Job(bench.name, rate=rate) for rate in (0.5, 1.0, 2.0, 4.0)]
-            print(bench.name, {job.rate: each.metric for job, each in zip(jobs, runs.run_together(jobs), strict=True)})
+    options = _parse_options()
+    netlab = options.netlab if CASES.keys() & options.case else "unused"
+    runs = AccumulatingRuns(rented_lab.require_lab(netlab, *accumulating_workloads.FILES), options.store, options.jobs)
+    runs.forget(options.repeat)
+    for workload in options.workload if CASES.keys() & options.case else ():
+        for module in _PRELOADED.get(workload, ()):
+            import_module(module)  # once, for all processes
+    benches = {rate: [Bench(runs, each, rate, options) for each in options.workload] for rate in options.rate}
+    for name, rate in product(options.case, options.rate):
+        label = _name_rate(rate)
+        if name == "rates":
+            for bench in benches[rate]:
+                print(f"{bench.name}, {label}: {mean(bench.loop.score(options.seeds)):.5g}", flush=True)
+        elif name == "quality":
+            print_quality(runs, label, benches[rate], options)
+        elif name == "hook":
+            record_hook(CASES[name], label, benches[rate])
+        else:
+            record_case(CASES[name], label, benches[rate], options)
 
 
 if __name__ == "__main__":
