@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cache
 from itertools import accumulate
 from math import ceil
 from typing import NamedTuple
@@ -11,6 +12,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.torch_internals import copy_each
+from quorate.exchange.coded.compiled import load_for
 from quorate.exchange.coded.matrices import Matrix, Parts, count_entries
 from quorate.exchange.coded.messages import Format, Records, Section, count_bytes
 from quorate.exchange.coded.rounding import Code, Exact, Normal, Uniform, rotate
@@ -24,7 +26,7 @@ _WARM_UP, _WARM_UP_BITS = 4, 4  # the steps in which the axes are still unknown,
 _THIN, _SMALL = 4, 1024  # the side and the entries up to which a matrix is coded like a vector
 _SPARSE = 0.25  # the share of used rows below which sending only those takes fewer bytes
 _BUCKETS = 8  # of a model that is neither small nor large
-_SMALLEST_BUCKET = 20_000  # entries; the messages of fewer would mostly consist of TCP's headers
+_SMALLEST_BUCKET = 28_000  # entries; the messages of fewer would mostly consist of TCP's headers
 _LARGEST_BUCKET = 1 << 20  # entries, which bounds the temporary memory
 _SMALLEST_PIECE = 1 << 16  # entries into which a larger matrix is cut, since smaller pieces have fewer main axes
 
@@ -61,6 +63,7 @@ def has_sparse_rows(gradient: Tensor | None) -> bool:
     return 0 < int(gradient.flatten(1).any(1).sum()) < _SPARSE * len(gradient)
 
 
+@cache
 def _choose_codes(bits: int, dtype: torch.dtype) -> tuple[Code, ...]:
     """Return the code of each section."""
     if bits == EXACT:
@@ -127,6 +130,8 @@ class Bucket:
 
     def _get_matrices(self) -> list[Matrix]:
         """Return the matrices; a bucket that only serves a forecast allocates none."""
+        if self.bits != EXACT and not self.steps:
+            load_for(sum(each.entries for each in self.pieces))
         if not self._matrices:
             self._matrices = [Matrix(len(each.rows), each.columns, self.device) for each in self._large]
         return self._matrices
@@ -159,7 +164,9 @@ class Bucket:
         for piece, matrix, parts in zip(self._large, self._get_matrices(), zip(*views, strict=False), strict=False):
             gradient = get_gradient(piece.position)
             if gradient is not None:
-                matrix.split(piece.select(gradient).reshape(-1, piece.columns).to(parts[0]), weight, Parts(*parts))
+                matrix.split(
+                    piece.select(gradient).detach().reshape(-1, piece.columns).to(parts[0]), weight, Parts(*parts)
+                )
         sources = []
         targets = []
         for piece, target in zip(self._plain, views[_PLAIN][len(self._large) :], strict=True):
@@ -180,12 +187,7 @@ class Bucket:
         with torch.no_grad(), torch.autocast(self.device.type, enabled=False):
             sections = []
             for (code, count), each in zip(self.format, records, strict=True):
-                if not count:
-                    sections.append(each.new_empty(0, dtype=self._dtype))
-                else:
-                    sections.append(
-                        code.decode_and_rotate_back(each) if isinstance(code, Normal) else code.decode(each)
-                    )
+                sections.append(code.decode(each) if count else each.new_empty(0, dtype=self._dtype))
             views = self._view_parts(sections)
             pairs = zip(self._get_matrices(), zip(*views, strict=False), strict=False)
             means = [matrix.join(Parts(*parts), self.steps) for matrix, parts in pairs]

@@ -14,7 +14,7 @@ X is the gradient, with its rows and columns divided by the square roots of thei
 proportion to the size of an entry, and SGD needs equal errors; the square root suits both.
 
 Workers with different processors must decode the same bits. So each sum in `join` is formed in float64, whose rounding
-errors the result in float32 does not show.
+errors the result in float32 does not show. The axes and the scales follow those sums, and not that result.
 
 Source: the axes follow the mean by subspace iteration with a warm start, as in Vogels, Karimireddy and Jaggi,
 "PowerSGD", NeurIPS 2019.
@@ -29,9 +29,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from quorate.exchange.coded.compiled import find_loops
+
 _ENTRIES_PER_STRIP_ENTRY = 6
 _MOST_AXES = 8  # each costs time in proportion to the size of the matrix
-_YOUNG, _FOLLOWED_EVERY = 8, 2  # steps in each of which the axes follow the mean, and the steps between later ones
+_YOUNG = 8  # steps in each of which the axes follow the mean
+_FOLLOWED_EVERY = 2  # steps, later on
+_LARGE, _LARGE_FOLLOWED_EVERY = 1 << 17, 4  # the same from a number of entries on, where it would take most of the time
+_LEAST_LENGTH = 1e-6  # of an axis in a sketch, whose lengths add up to at most 1, so that all stay well defined
 _NEWEST_AXES, _NEWEST_SIZES, _NEWEST_BULK = 0.15, 0.08, 0.2  # the weights of the newest mean in moving averages
 _LEAST_SIZE = 0.01  # of a row's or column's mean square, relative to that of the matrix
 _LARGEST_FACTOR = 0.95  # of the prediction; below 1, so that it forgets
@@ -58,29 +63,38 @@ def count_entries(rows: int, columns: int) -> tuple[int, int, int, int]:
     return rows * columns, axes * (rows + columns), axes * axes, 1
 
 
+def _view_arrays(*tensors: Tensor) -> tuple[np.ndarray, ...]:
+    return tuple(each.numpy() for each in tensors)
+
+
 class _Side:
-    """What the means have shown of the rows of a matrix, or of its columns."""
+    """What the means have shown of the rows of a matrix, or of its columns. Each axis is a row of its tensors."""
 
     def __init__(self, size: int, axes: int, device: torch.device) -> None:
         # The first axes only need to be unrelated to the gradient, and equal on all workers.
-        start = np.random.RandomState(size).standard_normal((size, axes))
-        self.sketch = torch.from_numpy(start).to(device) * _TINY**0.5
-        self.squares = self.sketch.new_full((size,), _TINY**0.5)
+        start = np.random.RandomState(size).standard_normal((axes, size)) * _LEAST_LENGTH / size**0.5
+        self.sketch = torch.from_numpy(start).to(device)
+        self.squares = self.sketch.new_full((size,), _TINY)
         self.derive()
 
     def derive(self) -> None:
         """Compute the axes and the scales from the moving averages."""
-        axes, triangle = torch.linalg.qr(self.sketch)
-        self.exact_axes = axes * torch.where(triangle.diagonal() < 0, -1, 1)  # so that residuals keep their meaning
+        if loops := find_loops(self.sketch):
+            self.exact_axes, self._lengths = map(torch.from_numpy, loops.orthonormalize(self.sketch.numpy()))
+        else:
+            axes, triangle = torch.linalg.qr(self.sketch.T)
+            # With fixed signs, residuals keep their meaning.
+            self.exact_axes = (axes * torch.where(triangle.diagonal() < 0, -1, 1)).T.contiguous()
+            self._lengths = triangle.diagonal().abs()
         self.axes = self.exact_axes.float()
-        relative = self.squares / self.squares.mean().clamp_min(_TINY)
-        self.scales = (relative + _LEAST_SIZE).sqrt().sqrt().float()
+        self.scale_squares = (self.squares / self.squares.mean().clamp_min_(_TINY)).add_(_LEAST_SIZE).sqrt_()
+        self.scales = self.scale_squares.sqrt().float()
 
     def follow(self, product: Tensor, squares: Tensor) -> None:
-        """Move towards the axes (size, r) and the squared lengths (size,) of a mean."""
-        lengths = torch.linalg.vector_norm(self.sketch.T @ self.exact_axes, dim=0)
-        self.sketch = (self.exact_axes * lengths.clamp_min(_TINY**0.5)).lerp_(product, _NEWEST_AXES)
-        self.squares.lerp_(squares / squares.sum().clamp_min(_TINY), _NEWEST_SIZES)
+        """Move towards the axes (r, size) of a mean, and towards its squares (size,) on the other side's scale."""
+        self.sketch = (self.exact_axes * self._lengths.clamp_min(_LEAST_LENGTH)[:, None]).lerp_(product, _NEWEST_AXES)
+        squares.mul_(self.scale_squares)
+        self.squares.lerp_(squares.div_(squares.sum().clamp_min_(_TINY)), _NEWEST_SIZES)
         self.derive()
 
 
@@ -99,52 +113,73 @@ class Matrix:
         return left.view(self._axes, -1), right.view(self._axes, -1)
 
     def split(self, gradient: Tensor, weight: float, out: Parts) -> None:
-        """Write the parts of a gradient (m, n) times a weight."""
+        """Write the parts of a gradient (m, n) in float32, times a weight."""
         u = self._left.axes
         v = self._right.axes
+        if loops := find_loops(gradient):
+            sides = _view_arrays(u, v, self._left.scales, self._right.scales)
+            bulk, _, _, own = parts = _view_arrays(*out)
+            predicted = self._prediction.numpy()
+            loops.split(gradient.contiguous().numpy(), float(weight), sides, predicted, parts)
+            own[0] = min(max(own[0], -_LARGEST_FACTOR), _LARGEST_FACTOR)
+            loops.subtract(bulk, own[0], predicted.reshape(-1))
+            return
         x = torch.mul(gradient, (weight / self._left.scales)[:, None], out=out.bulk.view_as(self._prediction))
         x.div_(self._right.scales)
         y, z = self._view_strips(out.strips)
-        torch.mm(v.T, x.T, out=y)
-        torch.mm(u.T, x, out=z)
-        core = torch.mm(z, v, out=out.core.view(self._axes, -1))
-        z.addmm_(core, v.T, alpha=-1)
-        x.addmm_(torch.cat([y, u.T]).T, torch.cat([v.T, z]), alpha=-1)
-        y.addmm_(core.T, u.T, alpha=-1)
+        torch.mm(v, x.T, out=y)
+        torch.mm(u, x, out=z)
+        core = torch.mm(z, v.T, out=out.core.view(self._axes, -1))
+        z.addmm_(core, v, alpha=-1)
+        x.addmm_(torch.cat([y, u]).T, torch.cat([v, z]), alpha=-1)
+        y.addmm_(core.T, u, alpha=-1)
         prediction = self._prediction.view(-1)
         factor = (out.bulk.dot(prediction) / prediction.dot(prediction)).nan_to_num_(0.0)
         out.factor.copy_(factor.clamp_(-_LARGEST_FACTOR, _LARGEST_FACTOR))
         out.bulk.addcmul_(prediction, out.factor, value=-1)
 
     def join(self, mean: Parts, step: int) -> Tensor:
-        """Return the gradient (m, n) of the mean parts, which are donated, and learn from it."""
-        # Only some processors fuse a product and a sum, so these stay separate operations.
-        x = mean.bulk.view_as(self._prediction)
-        other = self._prediction * mean.factor
-        x.add_(other)
-        self._prediction.add_(torch.sub(x, self._prediction, out=other).mul_(max(_NEWEST_BULK, 1 / (step + 1))))
+        """Return the gradient of the mean parts in the memory of their bulk, and learn from it."""
         u = self._left.exact_axes
         v = self._right.exact_axes
-        y, z = self._view_strips(mean.strips.double())
-        core = mean.core.double().view(self._axes, -1)
-        y.addmm_(core.T, u.T)
-        x.add_(other.copy_(torch.cat([y, u.T]).T @ torch.cat([v.T, z])))
-        scaled = x.double() if step < _YOUNG or step % _FOLLOWED_EVERY == 0 else None
-        x.mul_(self._left.scales[:, None]).mul_(self._right.scales)
-        if scaled is not None:
-            self._follow(scaled)
-        return x
+        newest = max(_NEWEST_BULK, 1 / (step + 1))
+        period = _FOLLOWED_EVERY if len(mean.bulk) < _LARGE else _LARGE_FOLLOWED_EVERY
+        follows = step < _YOUNG or step % period == 0
+        if loops := find_loops(mean.bulk):
+            exact = u.new_empty(self._prediction.shape if follows else (0, 0))
+            sides = _view_arrays(u, v, self._left.scales, self._right.scales)
+            loops.join(_view_arrays(*mean), sides, self._prediction.numpy(), newest, exact.numpy())
+        else:
+            # Only some processors fuse a product and a sum, so these stay separate operations.
+            x = mean.bulk.view_as(self._prediction)
+            other = self._prediction * mean.factor
+            x.add_(other)
+            self._prediction.add_(torch.sub(x, self._prediction, out=other).mul_(newest))
+            y, z = self._view_strips(mean.strips.double())
+            y.addmm_(mean.core.double().view(self._axes, -1).T, u)
+            exact = x.double().addmm_(torch.cat([y, u]).T, torch.cat([v, z]))
+            x.copy_(exact).mul_(self._left.scales[:, None]).mul_(self._right.scales)
+        if follows:
+            self._follow(exact)
+        return mean.bulk
 
     def _follow(self, x: Tensor) -> None:
         """Follow a scaled mean, which is donated. Each mean counts equally, however long it is."""
-        x.div_(torch.linalg.vector_norm(x).clamp_min(_TINY))
-        left = x @ (x.T @ self._left.exact_axes)
-        right = x.T @ (x @ self._right.exact_axes)
-        rows = self._left.scales.double().square()
-        columns = self._right.scales.double().square()
-        x.square_()
-        self._left.follow(left, rows * (x @ columns))
-        self._right.follow(right, columns * (rows @ x))
+        u = self._left.exact_axes
+        v = self._right.exact_axes
+        row_weights = self._left.scale_squares
+        column_weights = self._right.scale_squares
+        if loops := find_loops(x):
+            measured = loops.measure(*_view_arrays(x, u, v, row_weights, column_weights))
+            left, right, row_squares, column_squares = map(torch.from_numpy, measured)
+        else:
+            x.div_(torch.linalg.vector_norm(x).clamp_min(_TINY))
+            left = u @ x @ x.T
+            right = v @ x.T @ x
+            row_squares = x.square_() @ column_weights
+            column_squares = row_weights @ x
+        self._left.follow(left, row_squares)
+        self._right.follow(right, column_squares)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the tensors of the state, without copies."""

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from quorate.exchange.coded.compiled import load_for
 from quorate.exchange.coded.rounding import SCALE_BYTES, Code, Exact
 
 Bytes = bytes | bytearray | memoryview
@@ -57,20 +58,26 @@ def write(form: Format, records: Records, owners: int = 1) -> list[bytes]:
             continue
         rows = tensor.numpy()
         are_used = _get_heads(section, rows).any(1)
+        are_all_used = are_used.all()
         for owner, message in enumerate(messages):
-            own = are_used[owner::owners]
-            message += [np.packbits(own).tobytes(), rows[owner::owners][own].tobytes()]
+            own = rows[owner::owners]
+            if are_all_used:
+                message += [b"\xff" * -(-len(own) // 8), own.tobytes()]
+            else:
+                flags = are_used[owner::owners]
+                message += [np.packbits(flags).tobytes(), own[flags].tobytes()]
     return [b"".join(each) for each in messages]
 
 
 def _read_into(message: Bytes, sections: Sequence[np.ndarray]) -> None:
     """Fill the zeroed records of each section from a message."""
     data = np.frombuffer(message, np.uint8)
+    is_whole = len(data) == sum(-(-len(rows) // 8) + rows.size for rows in sections)
     for rows in sections:
         count, width = rows.shape
         start = -(-count // 8)
-        are_used = np.unpackbits(data[:start], count=count).view(bool)
-        end = start + width * np.count_nonzero(are_used)
+        are_used = slice(None) if is_whole else np.unpackbits(data[:start], count=count).view(bool)
+        end = start + width * (count if is_whole else np.count_nonzero(are_used))
         if end > len(data):
             raise DamagedMessage("coded gradients that end too early")
         rows[are_used] = data[start:end].reshape(-1, width)
@@ -114,7 +121,9 @@ class Owner:
             if not blocks:
                 records.append(torch.from_numpy(rows[0]))
                 continue
-            terms = code.decode(torch.from_numpy(rows).flatten(0, 1)).view(len(messages), blocks, -1)
-            mean, self.residuals[number] = code.encode(terms.mean(0), self.residuals.get(number))
+            if not isinstance(code, Exact):
+                load_for(len(messages) * blocks * code.block)
+            mean = code.average(torch.from_numpy(rows))
+            mean, self.residuals[number] = code.encode(mean, self.residuals.get(number))
             records.append(mean)
         return write(share, records)[0]

@@ -11,12 +11,12 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
+from quorate.exchange.coded.compiled import find_loops
 from quorate.exchange.encoding import bit_packing
 
-ROTATION = 32
-"""The number of entries that `rotate` mixes."""
 SCALE_BYTES = 2
 """The length of the bfloat16 with which a rounded record begins."""
+_MIXED = 32  # entries that a rotation mixes
 # The distance of 2 ** bits equally spaced levels that gives a standard normal variable the least squared error. Source:
 # Max, "Quantizing for minimum distortion", IRE Transactions on Information Theory, 1960, table 2.
 _SPACINGS = {1: 1.596, 2: 0.9957, 3: 0.5860, 4: 0.3352, 5: 0.1881}
@@ -37,30 +37,44 @@ class Code(Protocol):
     def encode(self, blocks: Tensor, residual: Tensor | None) -> tuple[Tensor, Tensor | None]:
         """Return the records and the next residual; both arguments are donated."""
 
+    def average(self, records: Tensor) -> Tensor:
+        """Return the mean of the blocks for some terms' records (terms, k, record_bytes), as `encode` takes it."""
+
     def decode(self, records: Tensor) -> Tensor:
         """Return the blocks."""
 
 
 @cache
-def _make_rotation(device: torch.device) -> Tensor:
-    """Return a Hadamard matrix whose rows have fixed, irregular signs, so that equal entries are mixed, too."""
+def _make_hadamard(device: torch.device) -> Tensor:
     matrix = torch.ones(1, 1, dtype=torch.float32, device="cpu")
-    while len(matrix) < ROTATION:
+    while len(matrix) < _MIXED:
         matrix = torch.cat([torch.cat([matrix, matrix], 1), torch.cat([matrix, -matrix], 1)])
-    signs = matrix.new_tensor([1 - 2 * (0x8E3779B9 >> place & 1) for place in range(ROTATION)])
-    return (signs[:, None] * matrix).to(device)
+    return matrix.to(device)
+
+
+@cache
+def _make_signs(block: int, device: torch.device) -> Tensor:
+    """Return fixed, irregular signs (block,), so that equal entries are mixed, too."""
+    signs = [1 - 2 * (0x8E3779B9 >> place * _MIXED // block & 1) for place in range(block)]
+    return torch.tensor(signs, dtype=torch.float32, device="cpu").to(device)
+
+
+def _mix(blocks: Tensor) -> Tensor:
+    groups = blocks.view(len(blocks), _MIXED, -1).mT
+    return (groups @ _make_hadamard(blocks.device)).mT.reshape(blocks.shape)
 
 
 def rotate(blocks: Tensor) -> Tensor:
-    """Mix entries from all parts of each block, after which they are nearly normal, and have one variance."""
-    groups = blocks.view(len(blocks), ROTATION, -1).mT.reshape(-1, ROTATION)
-    return (groups @ _make_rotation(blocks.device)).view_as(blocks)
-
-
-def _add_residual(blocks: Tensor, residual: Tensor | None) -> Tensor:
-    """Return the sum in the memory of `blocks`. A huge gradient, which a script clips, must leave nothing behind."""
-    if residual is None:
+    """Mix entries from all parts of each block, which is donated. They are then nearly normal, with one variance."""
+    signs = _make_signs(blocks.shape[1], blocks.device)
+    if loops := find_loops(blocks):
+        loops.rotate(blocks.numpy(), signs.numpy())
         return blocks
+    return _mix(blocks.mul_(signs))
+
+
+def _add_residual(blocks: Tensor, residual: Tensor) -> Tensor:
+    """Return the sum in the memory of `blocks`. A huge gradient, which a script clips, must leave nothing behind."""
     is_usual = torch.linalg.vector_norm(residual) < _LARGEST_RESIDUAL * torch.linalg.vector_norm(blocks)
     return blocks.addcmul_(residual, is_usual)
 
@@ -77,8 +91,18 @@ def _read_records(records: Tensor, block: int, bits: int) -> tuple[Tensor, Tenso
     return scales.float(), codes.view(-1, block).float()
 
 
+def _average(records: Tensor, block: int, bits: int, middle: float) -> Tensor:
+    """Return the mean of the blocks, whose code `middle` stands for 0."""
+    if loops := find_loops(records):
+        mean = records.new_empty(records.shape[1], block, dtype=torch.float32)
+        loops.average(records.numpy(), bits, float(middle), mean.numpy())
+        return mean
+    scales, codes = _read_records(records.flatten(0, 1), block, bits)
+    return codes.sub_(middle).mul_(scales).view(len(records), -1, block).mean(0)
+
+
 class Normal(NamedTuple):
-    """For entries that `rotate` has made nearly normal.
+    """For entries that `rotate` has made nearly normal; see `Code`. Only `decode` undoes the rotation.
 
     Args:
         is_unbiased: Whether a decoded block has all of the true one, plus noise. Otherwise it has the least error. It
@@ -91,7 +115,7 @@ class Normal(NamedTuple):
 
     @property
     def record_bytes(self) -> int:
-        """See `Code`, also for `encode` and `decode`."""
+        """The length of a record."""
         return SCALE_BYTES + self.block * self.bits // 8
 
     @property
@@ -100,9 +124,17 @@ class Normal(NamedTuple):
 
     def encode(self, blocks: Tensor, residual: Tensor | None) -> tuple[Tensor, Tensor]:
         """Return the records and the next residual."""
+        if residual is None:
+            residual = torch.zeros_like(blocks)
+        spacing = _SPACINGS[self.bits]
+        if loops := find_loops(blocks):
+            records = blocks.new_empty(len(blocks), self.record_bytes, dtype=torch.uint8)
+            settings = (_LARGEST_RESIDUAL, self.bits, spacing, self.is_unbiased)
+            loops.encode_normal(blocks.numpy(), residual.numpy(), *settings, records.numpy())
+            return records, residual
         blocks = _add_residual(blocks, residual)
         lengths = torch.linalg.vector_norm(blocks, dim=1, keepdim=True)
-        factors = (self.block**0.5 / _SPACINGS[self.bits] / lengths).nan_to_num_(posinf=0.0)
+        factors = (self.block**0.5 / spacing / lengths).nan_to_num_(posinf=0.0)
         levels = torch.mul(blocks, factors, out=residual).add_(self._middle).round_().clamp_(0, 2 * self._middle)
         codes = levels.to(torch.uint8)
         levels.sub_(self._middle)
@@ -111,32 +143,33 @@ class Normal(NamedTuple):
             scales = lengths.square() / products
         else:
             scales = products / torch.linalg.vector_norm(levels, dim=1, keepdim=True).square()
-        scales = torch.where(lengths == 0, 0.0, scales).bfloat16()
+        scales = torch.where((lengths == 0) | lengths.isinf(), lengths, scales).bfloat16()
         return _write_records(scales, codes, self.bits), torch.addcmul(blocks, levels, scales, value=-1, out=levels)
 
-    def decode(self, records: Tensor) -> Tensor:
-        """Return the rotated blocks."""
-        scales, codes = _read_records(records, self.block, self.bits)
-        return codes.sub_(self._middle).mul_(scales)
+    def average(self, records: Tensor) -> Tensor:
+        """Return the mean of the rotated blocks."""
+        return _average(records, self.block, self.bits, self._middle)
 
-    def decode_and_rotate_back(self, records: Tensor) -> Tensor:
+    def decode(self, records: Tensor) -> Tensor:
         """Return the blocks as they were before `rotate`."""
+        signs = _make_signs(self.block, records.device)
+        if loops := find_loops(records):
+            blocks = records.new_empty(len(records), self.block, dtype=torch.float32)
+            loops.decode_and_rotate_back(records.numpy(), self.bits, self._middle, signs.numpy(), blocks.numpy())
+            return blocks
         scales, codes = _read_records(records, self.block, self.bits)
-        levels = codes.sub_(self._middle).view(-1, ROTATION)
-        groups = (levels @ _make_rotation(records.device).T).view(len(codes), -1, ROTATION)
-        torch.mul(groups.mT, scales.div_(ROTATION)[:, None], out=codes.view(len(codes), ROTATION, -1))
-        return codes
+        return _mix(codes.sub_(self._middle)).mul_(signs).mul_(scales.div_(_MIXED))
 
 
 class Uniform(NamedTuple):
-    """For entries of any distribution. A block's largest one sets the scale, and zeros stay zeros."""
+    """For entries of any distribution; see `Code`. A block's largest one sets the scale, and zeros stay zeros."""
 
     block: int
     bits: int
 
     @property
     def record_bytes(self) -> int:
-        """See `Code`."""
+        """The length of a record."""
         return SCALE_BYTES + self.block * self.bits // 8
 
     @property
@@ -145,34 +178,46 @@ class Uniform(NamedTuple):
 
     def encode(self, blocks: Tensor, residual: Tensor | None) -> tuple[Tensor, Tensor]:
         """Return the records and the next residual. That of an entry is lost in a step without its gradient."""
-        if residual is not None:
-            blocks = _add_residual(blocks, residual.mul_(blocks.sign().abs_()))
+        if residual is None:
+            residual = torch.zeros_like(blocks)
+        if loops := find_loops(blocks):
+            records = blocks.new_empty(len(blocks), self.record_bytes, dtype=torch.uint8)
+            loops.encode_uniform(blocks.numpy(), residual.numpy(), _LARGEST_RESIDUAL, self.bits, records.numpy())
+            return records, residual
+        blocks = _add_residual(blocks, residual.mul_(blocks.sign().abs_()))
         scales = (blocks.abs().amax(1, keepdim=True) / self._most).bfloat16()
         factors = scales.float().reciprocal_().nan_to_num_(posinf=0.0)
         levels = torch.mul(blocks, factors, out=residual).round_().clamp_(-self._most, self._most)
         codes = (levels + self._most).to(torch.uint8)
         return _write_records(scales, codes, self.bits), torch.addcmul(blocks, levels, scales, value=-1, out=levels)
 
+    def average(self, records: Tensor) -> Tensor:
+        """Return the mean of the blocks."""
+        return _average(records, self.block, self.bits, self._most)
+
     def decode(self, records: Tensor) -> Tensor:
         """Return the blocks."""
-        scales, codes = _read_records(records, self.block, self.bits)
-        return codes.sub_(self._most).mul_(scales)
+        return self.average(records[None])
 
 
 class Exact(NamedTuple):
-    """For entries that are sent as they are."""
+    """For entries that are sent as they are; see `Code`."""
 
     block: int
     dtype: torch.dtype
 
     @property
     def record_bytes(self) -> int:
-        """See `Code`."""
+        """The length of a record."""
         return self.block * self.dtype.itemsize
 
     def encode(self, blocks: Tensor, residual: Tensor | None) -> tuple[Tensor, None]:
         """Return the bytes of the blocks."""
         return blocks.view(torch.uint8), None
+
+    def average(self, records: Tensor) -> Tensor:
+        """Return the mean of the blocks."""
+        return self.decode(records).mean(0)
 
     def decode(self, records: Tensor) -> Tensor:
         """Return the blocks, which share the memory of the records."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Sequence
 from functools import cache
+from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
@@ -36,23 +37,23 @@ def is_installed() -> bool:
 def load() -> None:
     """Make the kernels usable, if Numba is installed and they round like this machine's PyTorch."""
     global _loops
-    _loops = _import_loops()
+    _loops = import_loops("quorate.exchange.encoding.numba_loops") if _is_add_fused() else None
 
 
 @cache
-def _import_loops() -> ModuleType | None:
-    if not is_installed() or not _is_add_fused():
+def import_loops(name: str) -> ModuleType | None:
+    """Return a module of Numba kernels; None if they can't be compiled."""
+    if not is_installed():
         return None
     try:
-        from quorate.exchange.encoding import numba_loops
+        loops = import_module(name)
     except (ImportError, OSError) as error:
         warnings.warn(f"codecs run without compiled kernels, as Numba fails: {error}", QuorateWarning, stacklevel=2)
         return None
-    if not numba_loops.IS_COMPILED:
-        return None
-    return numba_loops
+    return loops if loops.IS_COMPILED else None
 
 
+@cache
 def _is_add_fused() -> bool:
     """Return whether `add` with `alpha` rounds once, both in whole vectors and in the entries after them."""
     factor = 1 + 2.0**-12

@@ -27,15 +27,20 @@ _UNPACKED = np.array(_CODES_OF_BYTES, np.int8).view(np.uint32)
 _SCANNED = 64  # entries that are searched one by one if any of them is large
 
 
-def _compile(function: Callable[..., Any]) -> Any:
-    """Compile a function at its first call, and cache the machine code if a folder is writable."""
-    settings = {"nogil": True, "error_model": "numpy"}
-    try:
-        return numba.njit(cache=True, **settings)(function)
-    except RuntimeError:
-        return numba.njit(**settings)(function)
+def compile_kernel(**options: Any) -> Callable[[Callable[..., Any]], Any]:
+    """Return a decorator that compiles at the first call, and caches the machine code if a folder is writable."""
+    settings = {"nogil": True, "error_model": "numpy", **options}
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        try:
+            return numba.njit(cache=True, **settings)(function)
+        except RuntimeError:
+            return numba.njit(**settings)(function)
+
+    return decorate
 
 
+_compile = compile_kernel()
 _inline = numba.njit(inline="always", error_model="numpy")
 
 

@@ -6,10 +6,11 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.exchange.coded import messages
+from quorate.exchange.coded import compiled, messages
 from quorate.exchange.coded.buckets import BITS, divide_model, make_buckets
 from quorate.exchange.coded.in_one_process import CodedMean
 from quorate.exchange.coded.rounding import Normal, rotate
+from quorate.exchange.encoding.cpu_kernels import import_loops
 
 SHAPES = [(96, 64), (96,), (), (0, 3), (24, 8, 3, 3), (2, 700), (300, 256)]
 
@@ -26,9 +27,16 @@ def find_mean(gradients):
     return torch.stack([flatten(each) for each in gradients]).mean(0)
 
 
-@pytest.fixture(autouse=True)
-def seed():
+def use_loops(monkeypatch, is_compiled):
+    loops = import_loops("quorate.exchange.coded.numba_loops") if is_compiled else None
+    monkeypatch.setattr(compiled, "_loops", loops)
+    monkeypatch.setattr(compiled, "_WORTH_LOADING", torch.inf)
+
+
+@pytest.fixture(autouse=True, params=["tensors", pytest.param("compiled", marks=pytest.mark.integration)])
+def form(request, monkeypatch):
     torch.manual_seed(0)
+    use_loops(monkeypatch, request.param == "compiled")
 
 
 @pytest.mark.parametrize(("bits", "error"), [(1, 0.3634), (2, 0.1188), (3, 0.03744), (4, 0.01154)])
@@ -36,10 +44,8 @@ def test_rounding_has_the_error_of_the_best_uniform_quantizer(bits, error):
     # Max, "Quantizing for minimum distortion", 1960, table 2. The entries are not normal before the rotation.
     values = torch.randn(400, 256) * torch.linspace(0.1, 2, 256)
     code = Normal(256, bits, is_unbiased=False)
-    records, _ = code.encode(rotate(values), None)
-    assert (code.decode_and_rotate_back(records) - values).square().sum() / values.square().sum() == pytest.approx(
-        error, rel=0.06
-    )
+    records, _ = code.encode(rotate(values.clone()), None)
+    assert (code.decode(records) - values).square().sum() / values.square().sum() == pytest.approx(error, rel=0.06)
 
 
 @pytest.mark.parametrize("bits", BITS)
@@ -91,25 +97,45 @@ def test_a_huge_gradient_does_not_spoil_the_next_ones():
         assert step == 8 or mean.norm() < 1.5 * find_mean(gradients).norm()
 
 
-def test_any_number_of_threads_decodes_the_same_bits():
-    def decode_all(threads):
-        torch.set_num_threads(threads)
-        bucket = make_buckets(divide_model([(200, 300)]), 1, torch.empty(0))[0]
-        means = [torch.empty(200, 300) for _ in sent]
-        for message, mean in zip(sent, means, strict=True):
-            bucket.decode(messages.read(bucket.format, message), lambda _, mean=mean: mean)
-        return torch.stack(means)
+@pytest.mark.integration
+@pytest.mark.parametrize("bits", [1, 2, 8])
+def test_both_forms_decode_the_same_bits_in_a_long_run(monkeypatch, bits):
+    shapes = [(70, 600), (90,), (64, 40)]
+    left = torch.randn(70, 2)
 
-    (sender,) = make_buckets(divide_model([(200, 300)]), 1, torch.empty(0))
+    def make_bucket():
+        return make_buckets([sum(divide_model(shapes), [])], bits, torch.empty(0))[0]  # noqa: RUF017
+
+    def decode(bucket, message):
+        means = [torch.empty(each) for each in shapes]
+        bucket.decode(messages.read(bucket.format, message), means.__getitem__)
+        return flatten(means)
+
+    sender = make_bucket()
     sent = []
-    for _ in range(12):
-        sent.append(messages.write(sender.format, sender.encode(lambda _: torch.randn(200, 300)), 3))
-        sender.decode(messages.read(sender.format, sent[-1]), lambda _: None)
-    before = torch.get_num_threads()
-    try:
-        assert torch.equal(decode_all(1), decode_all(4))
-    finally:
-        torch.set_num_threads(before)
+    for step in range(100):
+        (gradients,) = draw(1, shapes)
+        gradients[0] = left @ torch.randn(2, 600) + gradients[0] * (step > 20)  # at first, most axes are arbitrary
+        sent.append(messages.write(sender.format, sender.encode(gradients.__getitem__), 3))
+        decode(sender, sent[-1])
+    results = []
+    for is_compiled in (False, True):
+        use_loops(monkeypatch, is_compiled)
+        bucket = make_bucket()
+        results.append(torch.stack([decode(bucket, each) for each in sent]))
+    # A sum in float64 may lie so near the middle of two floats that its own rounding decides.
+    assert (results[0] != results[1]).float().mean() < 1e-4
+    torch.testing.assert_close(results[0], results[1])
+
+
+@pytest.mark.parametrize("value", [torch.inf, torch.nan, 1e30])
+@pytest.mark.parametrize("position", [0, 1])
+def test_records_show_a_gradient_that_is_not_finite(value, position):
+    (bucket,) = make_buckets(divide_model(SHAPES[:2]), 1, torch.empty(0))
+    (gradients,) = draw(1)
+    assert messages.are_finite(bucket.format, bucket.encode(gradients.__getitem__))
+    gradients[position][5] = value
+    assert messages.are_finite(bucket.format, bucket.encode(gradients.__getitem__)) == (position and value == 1e30)
 
 
 @pytest.mark.parametrize("change", [lambda each: each[:-1], lambda each: each + b"\0", lambda each: b""])

@@ -1,0 +1,365 @@
+"""The passes of `rounding` and `matrices` as Numba kernels; those modules explain them, and nothing is checked here.
+
+The inner loops index contiguous arrays from 0, so that LLVM vectorises them. Only the functions of `_summing` may
+reorder or fuse their operations. All others round as PyTorch does.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from quorate.exchange.encoding.numba_loops import IS_COMPILED as IS_COMPILED
+from quorate.exchange.encoding.numba_loops import Array, _inline, compile_kernel
+
+_summing = compile_kernel(fastmath={"reassoc", "contract"})
+_exact = compile_kernel()
+_ONE = np.float32(1)
+_ZERO = np.float32(0)
+_GATHER = np.uint64(0x0102_0408_1020_4080)  # see `bit_packing`
+_SPREAD = np.unpackbits(np.arange(256, dtype=np.uint8), bitorder="little").view(np.uint64)
+_TILE = 512  # columns whose axes stay in the first cache
+
+
+@_summing
+def _dot(first: Array, second: Array) -> float:
+    total = first.dtype.type(0)
+    for i in range(len(first)):
+        total += first[i] * second[i]
+    return total  # type: ignore[no-any-return]
+
+
+@_summing
+def _multiply_rows(out: Array, rows: Array, x: Array) -> None:
+    """Write the product of each row (k, n) with x (n,)."""
+    whole = len(rows) // 4 * 4
+    for k in range(0, whole, 4):
+        a, b, c, d = rows[k], rows[k + 1], rows[k + 2], rows[k + 3]
+        of_a = of_b = of_c = of_d = x.dtype.type(0)
+        for i in range(len(x)):
+            of_a += a[i] * x[i]
+            of_b += b[i] * x[i]
+            of_c += c[i] * x[i]
+            of_d += d[i] * x[i]
+        out[k], out[k + 1], out[k + 2], out[k + 3] = of_a, of_b, of_c, of_d
+    for k in range(whole, len(rows)):
+        out[k] = _dot(rows[k], x)
+
+
+@_summing
+def _add_rows(out: Array, factors: Array, rows: Array) -> None:
+    """Add the rows (k, n) times their factors (k,) to a vector."""
+    whole = len(rows) // 4 * 4
+    for k in range(0, whole, 4):
+        a, b, c, d = rows[k], rows[k + 1], rows[k + 2], rows[k + 3]
+        of_a, of_b, of_c, of_d = factors[k], factors[k + 1], factors[k + 2], factors[k + 3]
+        for i in range(len(out)):
+            out[i] += of_a * a[i] + of_b * b[i] + of_c * c[i] + of_d * d[i]
+    for k in range(whole, len(rows)):
+        a, of_a = rows[k], factors[k]
+        for i in range(len(out)):
+            out[i] += of_a * a[i]
+
+
+@_summing
+def _add_to_rows(rows: Array, factors: Array, x: Array) -> None:
+    """Add a vector times each factor (k,) to the rows (k, n)."""
+    for k in range(len(rows)):
+        row, factor = rows[k], factors[k]
+        for i in range(len(x)):
+            row[i] += factor * x[i]
+
+
+@_exact
+def _add_product(out: Array, left: Array, right: Array) -> None:
+    """Add the product of two small matrices."""
+    for i in range(len(out)):
+        _add_rows(out[i], left[i], right)
+
+
+@_exact
+def split(
+    gradient: Array, weight: float, sides: tuple[Array, ...], prediction: Array, parts: tuple[Array, ...]
+) -> None:
+    """See `Matrix.split`; `sides` has the transposed axes of rows and columns, and then their scales."""
+    u, v, row_scales, column_scales = sides
+    bulk, strips, flat_core, out_factor = parts
+    rank, rows = u.shape
+    x = bulk.reshape(gradient.shape)
+    z = strips[rank * rows :].reshape(v.shape)
+    inverse = _ONE / column_scales
+    left = np.empty((rows, 2 * rank), np.float32)  # X V, and then U
+    left[:, rank:] = u.T
+    z[:] = 0
+    for i in range(rows):
+        source, row, factor = gradient[i], x[i], np.float32(weight) / row_scales[i]
+        for j in range(len(row)):
+            row[j] = source[j] * factor * inverse[j]
+        _multiply_rows(left[i], v, row)
+        _add_to_rows(z, left[i, rank:], row)
+    core = flat_core.reshape(rank, rank)
+    for k in range(rank):
+        _multiply_rows(core[k], v, z[k])
+    _add_product(z, -core, v)
+    y = strips[: rank * rows].reshape(u.shape)
+    y[:] = left[:, :rank].T
+    _add_product(y, -np.ascontiguousarray(core.T), u)
+    right = -np.concatenate((v, z))
+    product = square = 0.0
+    for i in range(rows):
+        _add_rows(x[i], left[i], right)
+        product += _dot(x[i], prediction[i])
+        square += _dot(prediction[i], prediction[i])
+    out_factor[0] = product / square if square else 0.0
+
+
+@_exact
+def subtract(values: Array, factor: float, other: Array) -> None:
+    """Subtract a multiple of one vector from another."""
+    for i in range(len(values)):
+        values[i] -= np.float32(factor) * other[i]
+
+
+@_exact
+def join(parts: tuple[Array, ...], sides: tuple[Array, ...], prediction: Array, newest: float, exact: Array) -> None:
+    """Replace the bulk by the gradient; see `Matrix.join`. Unless it is empty, `exact` gets the scaled one."""
+    bulk, strips, core, (factor,) = parts
+    u, v, row_scales, column_scales = sides
+    rank, rows = u.shape
+    x = bulk.reshape(prediction.shape)
+    y = strips[: rank * rows].astype(np.float64).reshape(u.shape)
+    _add_product(y, np.ascontiguousarray(core.astype(np.float64).reshape(rank, rank).T), u)
+    left = np.ascontiguousarray(np.concatenate((y, u)).T)
+    right = np.concatenate((v, strips[rank * rows :].astype(np.float64).reshape(v.shape)))
+    weight = np.float32(newest)
+    for start in range(0, x.shape[1], _TILE):
+        stop = min(x.shape[1], start + _TILE)
+        tile = np.ascontiguousarray(right[:, start:stop])
+        scales = column_scales[start:stop]
+        total = np.empty(stop - start)
+        for i in range(rows):
+            row, predicted, scale = x[i][start:stop], prediction[i][start:stop], row_scales[i]
+            for j in range(len(row)):
+                value = row[j] + predicted[j] * factor
+                predicted[j] += (value - predicted[j]) * weight
+                total[j] = value
+            _add_rows(total, left[i], tile)
+            for j in range(len(row)):
+                row[j] = np.float32(total[j]) * scale * scales[j]
+            if len(exact):
+                kept = exact[i][start:stop]
+                for j in range(len(kept)):
+                    kept[j] = total[j]
+
+
+@_exact
+def measure(x: Array, u: Array, v: Array, row_weights: Array, column_weights: Array) -> tuple[Array, ...]:
+    """Return U^T X X^T, V^T X^T X, and the weighted squares of rows and columns, all divided by the square of X."""
+    rank, rows = u.shape
+    of_rows = np.ascontiguousarray(u.T)
+    z = np.zeros(v.shape)
+    right = np.zeros(v.shape)
+    left = np.empty((rows, rank))
+    y = np.empty(rank)
+    squares = np.empty(x.shape[1])
+    row_squares = np.empty(rows)
+    column_squares = np.zeros(x.shape[1])
+    total = 0.0
+    for i in range(rows):
+        row, weight = x[i], row_weights[i]
+        _add_to_rows(z, of_rows[i], row)
+        _multiply_rows(y, v, row)
+        _add_to_rows(right, y, row)
+        for j in range(len(row)):
+            squares[j] = row[j] * row[j]
+            column_squares[j] += weight * squares[j]
+        row_squares[i] = _dot(squares, column_weights)
+        total += _dot(row, row)
+    for i in range(rows):
+        _multiply_rows(left[i], z, x[i])
+    factor = 1 / total if total else 0.0
+    return np.ascontiguousarray(left.T) * factor, right * factor, row_squares * factor, column_squares * factor
+
+
+@_exact
+def orthonormalize(rows: Array) -> tuple[Array, Array]:
+    """Return the factor Q of rows by Gram and Schmidt, and the diagonal of R. A second pass removes the rounding."""
+    axes = rows.copy()
+    lengths = np.empty(len(rows))
+    products = np.empty(len(rows))
+    for k in range(len(rows)):
+        for _ in range(2):
+            _multiply_rows(products, axes[:k], axes[k])
+            _add_rows(axes[k], -products, axes[:k])
+        lengths[k] = np.sqrt(_dot(axes[k], axes[k]))
+        axes[k] /= lengths[k]
+    return axes, lengths
+
+
+@_inline
+def _mix(block: Array, width: int) -> None:
+    """Multiply a block, whose rows have a width, by Hadamard's matrix."""
+    while width < len(block):
+        for start in range(0, len(block), 2 * width):
+            first, second = block[start : start + width], block[start + width : start + 2 * width]
+            for j in range(width):
+                first[j], second[j] = first[j] + second[j], first[j] - second[j]
+        width *= 2
+
+
+@_inline
+def _write_scale(record: Array, scale: float) -> float:
+    """Write a number as a bfloat16, and return that."""
+    bits = np.float32(scale).view(np.uint32)
+    high = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16 if scale == scale else 0x7FC0
+    record[0] = high & 0xFF
+    record[1] = high >> 8 & 0xFF
+    return _read_scale(record)  # type: ignore[no-any-return]
+
+
+@_inline
+def _read_scale(record: Array) -> float:
+    return np.uint32(np.uint32(record[0]) << 16 | np.uint32(record[1]) << 24).view(np.float32)  # type: ignore[return-value]
+
+
+@_inline
+def _pack(codes: Array, words: Array, bits: int, packed: Array) -> None:
+    """Pack codes as `bit_packing` does; `words` has their memory."""
+    if bits == 1:
+        for i in range(len(words)):
+            packed[i] = words[i] * _GATHER >> np.uint64(56)
+    elif bits == 8:
+        for i in range(len(codes)):
+            packed[i] = codes[i]
+    else:
+        for i in range(len(words)):
+            word = 0
+            for j in range(8):
+                word |= np.int64(codes[8 * i + j]) << bits * j
+            for j in range(bits):
+                packed[bits * i + j] = word >> 8 * j & 0xFF
+
+
+@_inline
+def _unpack(packed: Array, bits: int, codes: Array, words: Array) -> None:
+    if bits == 1:
+        for i in range(len(words)):
+            words[i] = _SPREAD[packed[i]]
+    elif bits == 8:
+        for i in range(len(codes)):
+            codes[i] = packed[i]
+    else:
+        for i in range(len(words)):
+            word = 0
+            for j in range(bits):
+                word |= np.int64(packed[bits * i + j]) << 8 * j
+            for j in range(8):
+                codes[8 * i + j] = word >> bits * j & (1 << bits) - 1
+
+
+@_exact
+def rotate(blocks: Array, signs: Array) -> None:
+    """Rotate blocks in place; `signs` has one for each entry of a block."""
+    for block in blocks:
+        for j in range(len(block)):
+            block[j] *= signs[j]
+        _mix(block, len(block) // 32)
+
+
+@_exact
+def _is_usual(blocks: Array, residual: Array, largest: float) -> bool:
+    values = residuals = 0.0
+    for i in range(len(blocks)):
+        values += _dot(blocks[i], blocks[i])
+        residuals += _dot(residual[i], residual[i])
+    return residuals < largest**2 * values
+
+
+@_exact
+def encode_normal(
+    blocks: Array, residual: Array, largest: float, bits: int, spacing: float, is_unbiased: bool, records: Array
+) -> None:
+    """See `Normal.encode`."""
+    size = blocks.shape[1]
+    codes = np.empty(size, np.uint8)
+    words = codes.view(np.uint64)
+    top = np.float32((1 << bits) - 1)
+    middle = top / np.float32(2)
+    share = _ONE if _is_usual(blocks, residual, largest) else _ZERO
+    for i in range(len(blocks)):
+        block, levels = blocks[i], residual[i]
+        for j in range(size):
+            block[j] += share * levels[j]
+        square = _dot(block, block)
+        factor = np.float32(np.sqrt(size / square) / spacing) if square else _ZERO
+        for j in range(size):
+            level = min(max(np.rint(block[j] * factor + middle), _ZERO), top)
+            codes[j] = np.int32(level)
+            levels[j] = level - middle
+        product = _dot(levels, block)
+        best = square / product if is_unbiased else product / _dot(levels, levels)
+        if not square < np.inf:
+            best = square
+        scale = _write_scale(records[i], best if square else _ZERO)
+        for j in range(size):
+            levels[j] = block[j] - levels[j] * scale
+        _pack(codes, words, bits, records[i][2:])
+
+
+@_exact
+def encode_uniform(blocks: Array, residual: Array, largest: float, bits: int, records: Array) -> None:
+    """See `Uniform.encode`."""
+    size = blocks.shape[1]
+    codes = np.empty(size, np.uint8)
+    words = codes.view(np.uint64)
+    most = np.float32((1 << bits - 1) - 1)
+    flat, rest = blocks.reshape(-1), residual.reshape(-1)
+    for j in range(len(flat)):
+        rest[j] = rest[j] if flat[j] else _ZERO
+    share = _ONE if _is_usual(blocks, residual, largest) else _ZERO
+    for j in range(len(flat)):
+        flat[j] += share * rest[j]
+    magnitudes = blocks.view(np.int32)  # without their signs, these are ordered like the values, and then NaN
+    for i in range(len(blocks)):
+        block, left, own = blocks[i], residual[i], magnitudes[i]
+        highest = np.int32(0)
+        for j in range(size):
+            highest = max(highest, np.int32(own[j] & np.int32(0x7FFFFFFF)))
+        scale = _write_scale(records[i], np.int32(highest).view(np.float32) / most)
+        factor = _ONE / scale if _ONE / scale < np.inf else _ZERO
+        for j in range(size):
+            level = min(max(np.rint(block[j] * factor), -most), most)
+            codes[j] = np.int32(level + most)
+            left[j] = block[j] - level * scale
+        _pack(codes, words, bits, records[i][2:])
+
+
+@_exact
+def average(records: Array, bits: int, middle: float, out: Array) -> None:
+    """Write the mean of the blocks for some records (terms, blocks, bytes)."""
+    codes = np.empty(out.shape[1], np.uint8)
+    words = codes.view(np.uint64)
+    for i in range(len(out)):
+        block = out[i]
+        block[:] = 0
+        for term in records:
+            scale = _read_scale(term[i]) / np.float32(len(records))
+            if scale:
+                _unpack(term[i][2:], bits, codes, words)
+                for j in range(len(block)):
+                    block[j] += (np.float32(codes[j]) - np.float32(middle)) * scale
+
+
+@_exact
+def decode_and_rotate_back(records: Array, bits: int, middle: float, signs: Array, out: Array) -> None:
+    """See the method of `Normal`."""
+    codes = np.empty(out.shape[1], np.uint8)
+    words = codes.view(np.uint64)
+    for i in range(len(out)):
+        block = out[i]
+        scale = _read_scale(records[i]) / np.float32(32)
+        _unpack(records[i][2:], bits, codes, words)
+        for j in range(len(block)):
+            block[j] = np.float32(codes[j]) - np.float32(middle)
+        _mix(block, len(block) // 32)
+        for j in range(len(block)):
+            block[j] *= signs[j] * scale
