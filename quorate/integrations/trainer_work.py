@@ -228,6 +228,9 @@ class TrainerWork:
             mean = fmean(processes.gather(mean))
         elif is_exact:
             mean = fmean(processes.gather_replicas(mean))
+        if is_exact and self._epochs.current is not None:
+            self._epochs.current.divider.weigh_by_count(mean)
+        mean = mean or 1.0  # a federation's worker may have no share of the step
         total = mean * (max(scale for _, scale in taken) or 1.0)
         if args.average_tokens_across_devices:  # the trainer multiplies each loss by that number
             total *= self._trainer.accelerator.num_processes

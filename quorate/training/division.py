@@ -77,6 +77,8 @@ class Division:
     is_in_pass: bool = False
     is_observing: bool = False
     """Whether it makes whole steps to find `pieces`."""
+    has_micro_batches: bool = False
+    """Whether one of these steps has had several."""
     divided_steps: int = 0
     """The steps that it has divided since then."""
     whole_seconds: float = 0.0
@@ -89,6 +91,8 @@ class Division:
     """Those of the next steps; 0 until it has chosen, while the steps are divided as far as possible."""
     is_exact: bool = False
     """Whether the processes together compute exactly one machine's batch, and average their gradients."""
+    seat: tuple[int, int] | None = None
+    """This process's number among those that do so, and their number, if these may change."""
     agreed: Pieces = field(default_factory=Pieces)
     """The `pieces` of all workers, as they were at the program's last check."""
 
@@ -96,6 +100,13 @@ class Division:
     def is_allowed(self) -> bool:
         """Whether a step may be, or is, divided."""
         return bool(self.setting) or self.is_given
+
+    @property
+    def may_have_pieces(self) -> bool:
+        """Whether the workers can divide the step, or that is likely already before its observation has ended."""
+        if self.is_observing:
+            return self.has_micro_batches or self.may_cut
+        return self.pieces.total > 1 and not self.is_given
 
     @property
     def needs_steps(self) -> bool:

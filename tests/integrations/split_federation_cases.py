@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
+from tests.integrations import division_cases
 from tests.integrations.launch import run_cases
 from tests.integrations.split_scripts import fit_lightning, fit_trainer
 from tests.loops.federation.machines import Federation, require_same
@@ -39,6 +41,30 @@ def case_trainer_has_the_events_of_one_machine_in_fewer_steps(folder):
         compare(fit_trainer, folder)
         alone = fit_trainer(folder / "alone", {"program": "auto"})  # without a federation, nothing changes
         assert alone.weight.equal(fit_trainer(folder / "plain").weight)
+
+
+def accumulate(number, output, **settings):
+    model = division_cases.fit_trainer(output / str(number), settings, gradient_accumulation_steps=2)
+    return division_cases.get_weights(model), model.events, sum(model.rows)
+
+
+def case_trainers_divide_a_step_and_count_by_their_tokens(folder):
+    """One of the three workers has no share. The weights of the others come from their mean tokens so far."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"):
+            patch.delenv(name, raising=False)
+        with Federation(folder) as net:
+            settings = {"program": "synchronous_sgd", "divide": True, "bits": 32, "workers": 3}
+            workers = [net.join(accumulate, number, output=folder, **settings) for number in range(3)]
+            results = [each.result() for each in workers]
+        plain, events, rows = accumulate(3, folder)
+    moved = (plain - division_cases.get_weights(division_cases.Tagger())).norm()
+    for weights, own_events, own_rows in results:
+        assert torch.equal(weights, results[0][0])
+        print("DIST", (weights - plain).norm() / moved)
+        assert (weights - plain).norm() < 0.15 * moved
+        assert own_events == events
+        assert own_rows < 0.6 * rows
 
 
 if __name__ == "__main__":

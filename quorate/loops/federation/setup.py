@@ -34,6 +34,7 @@ from quorate.network.frames import Count
 from quorate.programs.common.status import describe_work, is_verbose
 from quorate.programs.local_steps.change_buckets import require_suitable_codec
 from quorate.programs.local_steps.merges import MergeName
+from quorate.programs.rounds.messages import Bits
 from quorate.programs.rounds.method import (
     RULES,
     Method,
@@ -93,6 +94,7 @@ class Settings(BaseModel):
     max_gain: Annotated[float, Field(ge=1, allow_inf_nan=False, strict=True)] | None = None
     own_data: bool = False
     privacy: Guarantee | None = None
+    bits: Bits | None = None
 
     @classmethod
     def from_arguments(cls, program: Any, codec: Any, given: Mapping[str, Any]) -> Settings:
@@ -171,6 +173,11 @@ class Settings(BaseModel):
     def may_share(self) -> bool:
         """Whether the workers share their gradients in some steps, or in all."""
         return self.rule == "auto"
+
+    @property
+    def may_divide(self) -> bool:
+        """Whether the server chooses one machine's steps for a script that accumulates."""
+        return self.program == "auto" and not self.own_data and not self.describe_obstacle_to_sharing()
 
     def describe_obstacle_to_sharing(self) -> str:
         """Return why the workers can't share their gradients; "" if they can."""
@@ -254,9 +261,19 @@ class Settings(BaseModel):
             )
         if self.always_shares and (obstacle := self.describe_obstacle_to_sharing()):
             raise RecipeError(obstacle, 'use "diloco" in place of "synchronous_sgd"')
+        self._require_valid_bits()
         require_valid_trust(self)
         self.build_outer_optimizer()
         count_needed_updates(aggregator)
+
+    def _require_valid_bits(self) -> None:
+        if self.bits is None:
+            return
+        if not self.always_shares:
+            raise RecipeError(f'"{self.program}" has no setting `bits`', 'leave it out, or use "synchronous_sgd"')
+        if self.own_data or self.secure_aggregation:
+            other = "samples" if self.own_data else "secure_aggregation"
+            raise RecipeError(f"with `{other}`, gradients have a code of their own", "leave out `bits`")
 
     def _require_built_in(self) -> None:
         for kind in _COMPONENTS:

@@ -20,6 +20,11 @@ _SHARING = (
 )
 _AVERAGING = "the workers average their gradients in every step. Each step waits for the slowest worker"
 ALIKE = "the parties' data are alike, so they now take local steps, and no longer wait for each other"
+DIVIDING = (
+    "the workers divide the micro-batches of one machine's steps, and share their gradients in every step. Each step"
+    " waits for the slowest worker"
+)
+NOT_DIVIDING = "each worker now computes whole steps, and they exchange their weight changes while they compute"
 MORE_PASSES = (
     "a step now takes a batch of each of {parties} parties and does the work of {gain:.1f} steps, so the run takes"
     " {passes:.1f} times as many batches as a script on the pooled data. If that script is close to overfitting, this"
@@ -119,6 +124,10 @@ class Party:
         """Those of all parties."""
         self.weight = 1.0
         """That of this party's gradients, relative to the mean weight."""
+        self.coverage = 1.0
+        """What its next gradients stand for; the workers that divide a step have a mean of 1 if none is missing."""
+        self.keeps_rate = False
+        """Whether the mean gradient is that of one machine's step, which needs no other learning rate."""
         self.outlier_ratio = inf
         self.wants_exact = False
         """Whether `codec="identity"` asks for shared gradients that are not rounded."""

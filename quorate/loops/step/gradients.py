@@ -7,7 +7,6 @@ from functools import partial
 from statistics import fmean
 from typing import Any
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -43,6 +42,10 @@ class Gradients:
         """See `LocalGradients`."""
         self.divisors: dict[int, tuple[float, float]] = {}
         """The count by which the script has divided the next gradients, and the part of it that is this process's."""
+        self.whole_divisors: dict[int, float] = {}
+        """The usual size of that count in a step with all micro-batches."""
+        self.coverage = 1.0
+        """The micro-batches that the next gradients stand for, over those of the whole step."""
         self.party = party
         self.sharing = Sharing(model, self.reads, party, scalers)
         self.gains: dict[int, AveragedGain] = {}
@@ -74,15 +77,20 @@ class Gradients:
             if self.outer is not None:
                 self.outer.divisors[number] = (mean, mean)
 
-    def weigh_parties_by_divisors(self, number: int) -> None:
-        """Do the same for the mean of all parties' gradients."""
-        if number in self.divisors:
-            divisor, own = self.divisors.pop(number)
-            count = torch.tensor([own], dtype=torch.float64, device="cpu")
-            summed = self.party.sums.add(f"counts {number}", count, None, 0.0, False, False)
-            if summed.numbers is not None:
-                mean = float(summed.numbers) / summed.parties
-                self.reads[number].scale(divisor / mean if mean else 0.0)
+    def find_coverage(self, number: int, gather: Callable[[float], Sequence[float]], size: int) -> float:
+        """Return `Party.coverage`. Gradients that the script has divided by a count get the factor that suits it.
+
+        Args:
+            gather: Returns a number of each of this party's processes.
+            size: The processes that divide the step.
+        """
+        own = self.inner or self
+        if number not in self.divisors:
+            return fmean(gather(own.coverage))
+        divisor, count = self.divisors.pop(number)
+        usual = own.whole_divisors[number] / size
+        self.reads[number].scale(divisor / usual)
+        return count / usual
 
     def weigh(self, number: int, processes: Replicas, weights: Sequence[float] | None) -> None:
         """Make the plain average of some processes' gradients that of their joined batch."""

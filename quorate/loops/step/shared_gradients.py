@@ -12,13 +12,17 @@ on the same mean, and hold the same model, as one machine with the pooled data a
 
 All parties compute the unit from the means, so it costs no bytes. It gives each entry an error in proportion to its
 usual size, which is what Adam needs. Each message has about 2.5 bits for each parameter.
+
+Workers with the same data may have a `GradientCode` instead, which does its own rounding, and keeps its own residuals.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import replace
 from math import inf, isfinite, sqrt
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -40,6 +44,19 @@ _REMEMBERED = 16  # lengths of this party's gradients
 _SETTLED_STEPS = 40  # after which the parties know whether they go on sharing
 
 
+class GradientCode(Protocol):
+    """Adds up one optimizer's gradients (d,) in a code whose state all parties of a roll have in common."""
+
+    def describe(self, gradients: Tensor) -> Sequence[float]:
+        """Return a number for each tensor, given this party's first gradients in a roll."""
+
+    def restart(self, sums: Sequence[float]) -> None:
+        """Begin a roll, given the sums of those numbers."""
+
+    def add(self, name: str, numbers: Tensor, values: Tensor, is_fault: bool, is_scaled: bool) -> Summed:
+        """See `Sums`; `values` are donated."""
+
+
 class SharedGradients:
     """The exchanges of one optimizer; all parties make the same calls.
 
@@ -57,6 +74,7 @@ class SharedGradients:
         gradients: GradientsView,
         norms: CommonBatchNorm | None,
         watch: LossWatch | None = None,
+        code: GradientCode | None = None,
     ) -> None:
         self._party = party
         self._number = number
@@ -65,11 +83,12 @@ class SharedGradients:
         self._layout = replace(layout, dtype=torch.promote_types(layout.dtype, torch.float32))
         self._norms = norms
         self._watch = watch
+        self._code = code
         self._weights = BatchWeights(party, number)
         if norms is not None and watch is not None:
             norms.get_factor = self._find_running_factor
         self._sizes = [shape.numel() for _, shape, _ in layout.places]
-        self._residual = gradients.template.new_zeros(layout.numel, dtype=self._layout.dtype)
+        self._residual = gradients.template.new_zeros(layout.numel if code is None else 0, dtype=self._layout.dtype)
         self._stride = choose_stride(layout.numel)
         self._lengths: deque[float] = deque(maxlen=_REMEMBERED)
         self._rates = MeanRates(party, optimizer)
@@ -95,7 +114,7 @@ class SharedGradients:
     @property
     def are_alike(self) -> bool:
         """Whether the parties have found that local steps would do, and gain more."""
-        return self._agreement.are_alike and self._has_clocks
+        return self._agreement.are_alike and self._has_clocks and not self._party.keeps_rate
 
     def _find_running_factor(self) -> float:
         assert self._watch is not None
@@ -113,7 +132,7 @@ class SharedGradients:
         if loss is None:
             loss = StepLoss() if self._watch is None else self._watch.take(self._number)
         whole = slice(0, self._layout.numel)
-        own = self.gradients.read(whole, torch.empty_like(self._residual))
+        own = self.gradients.read(whole, self._residual.new_empty(self._layout.numel))
         if loss.density == 0 and not self._party.keeps_steps:  # a mean over nothing may have a gradient of NaN
             own.zero_()
         if scale != loss.correction:
@@ -166,6 +185,8 @@ class SharedGradients:
         """Begin with the mean size of each tensor's gradients, and agree on the weights."""
         lengths = torch.stack([torch.linalg.vector_norm(each) for each in own.split(self._sizes)]).cpu().double()
         sizes = lengths / lengths.new_tensor(self._sizes).clamp(min=1).sqrt()
+        if self._code is not None:
+            sizes = torch.cat([sizes, sizes.new_tensor(self._code.describe(own))])
         summed = self._party.sums.add(f"sizes {self._number}", sizes, None, 0.0, is_fault, is_scaled)
         if summed.numbers is None:
             return summed
@@ -175,8 +196,11 @@ class SharedGradients:
             return Summed(0)
         if self._watch is not None:
             self._watch.joins_micro_batches = self._weights.is_agreed
+        sums = summed.numbers.tolist()
+        if self._code is not None:
+            self._code.restart(sums[len(self._sizes) :])
         self._squares = torch.empty_like(own)
-        for part, size in zip(self._squares.split(self._sizes), summed.numbers.tolist(), strict=True):
+        for part, size in zip(self._squares.split(self._sizes), sums, strict=False):
             part.fill_((size / summed.parties) ** 2)
         self._unit = find_unit(self._squares, self._sizes)
         return Summed(summed.parties)
@@ -187,22 +211,18 @@ class SharedGradients:
         party = self._party
         relative = self._weights.compare(density)
         sample = own[:: self._stride].clone()
-        values = torch.add(self._residual, own, alpha=party.weight * relative).div_(self._unit)
-        # With very different data, a party's gradient is far larger than the mean, which its error must not drown.
-        size = min(codes.measure(values), self._mean_size)
-        spacing = None if party.wants_exact else codes.choose_spacing(size, len(values))
         parts = self._describe(relative)
-        summed = party.sums.add(f"gradients {self._number}", torch.cat(parts), values, spacing, is_fault, is_scaled)
+        if self._code is None:
+            summed = self._add_rounded(torch.cat(parts), own, party.weight * relative, is_fault, is_scaled)
+        else:
+            summed = self._code.add(f"gradients {self._number}", torch.cat(parts), own, is_fault, is_scaled)
         if summed.numbers is None or summed.values is None:
             if self._norms is not None:
                 self._norms.follow(None)
             return summed, None
-        if not is_fault:
-            self._residual = values.mul_(self._unit)
         (weights, clocks), excess, measurements, rates, statistics, _ = summed.numbers.split(list(map(len, parts)))
         total_weight = self._weights.follow(float(weights), excess.tolist(), summed.parties)
-        self._mean_size = codes.measure(summed.values) / sqrt(summed.parties)
-        mean = summed.values.to(own).mul_(self._unit).div_(total_weight or inf)
+        mean = summed.values.to(own).div_(total_weight or inf)
         self._steps += 1
         assert self._squares is not None
         follow_squares(self._squares, mean, self._steps + 1)
@@ -218,11 +238,26 @@ class SharedGradients:
             self._norms.follow(statistics / weights)
         return summed, mean
 
+    def _add_rounded(self, numbers: Tensor, own: Tensor, weight: float, is_fault: bool, is_scaled: bool) -> Summed:
+        """Add up the weighted gradients, which travel in their unit."""
+        values = torch.add(self._residual, own, alpha=weight).div_(self._unit)
+        # With very different data, a party's gradient is far larger than the mean, which its error must not drown.
+        size = min(codes.measure(values), self._mean_size)
+        spacing = None if self._party.wants_exact else codes.choose_spacing(size, len(values))
+        summed = self._party.sums.add(f"gradients {self._number}", numbers, values, spacing, is_fault, is_scaled)
+        if summed.values is None:
+            return summed
+        if not is_fault:
+            self._residual = values.mul_(self._unit)
+        self._mean_size = codes.measure(summed.values) / sqrt(summed.parties)
+        return summed._replace(values=summed.values.to(own).mul_(self._unit))
+
     def _describe(self, relative: float) -> list[Tensor]:
         """Return the parts of the exact numbers of a term."""
         party = self._party
+        weight = 1.0 if party.sums.hides_weights else party.weight
         parts = [
-            [1.0 if party.sums.hides_weights else party.weight, float(party.bears_gain)],
+            [weight * party.coverage, float(party.bears_gain)],
             self._weights.describe(relative),
             self._agreement.describe(),
             self._rates.describe(),
@@ -234,7 +269,7 @@ class SharedGradients:
     def get_factors(self) -> RateFactors:
         """Return the factors of the update that follows an exchange."""
         rates = self._rates.get()
-        if not self._has_clocks:
+        if not self._has_clocks or self._party.keeps_rate:
             return RateFactors(rates=rates)
         boost, gain = self._agreement.decide(self._party.normalises(self._number))
         self._note_passes(gain)

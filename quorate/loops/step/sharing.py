@@ -17,7 +17,7 @@ from quorate.loops.parties.party import Party, describe_uncorrected_norm
 from quorate.loops.step.boost import RateFactors
 from quorate.loops.step.gradients_view import GradientsView
 from quorate.loops.step.reads import FirstRead
-from quorate.loops.step.shared_gradients import SharedGradients
+from quorate.loops.step.shared_gradients import GradientCode, SharedGradients
 
 
 class SharedStep(Protocol):
@@ -75,14 +75,16 @@ class Sharing:
                 self._party.warn(describe_uncorrected_norm(name, can_be_corrected=False))
         return self._norms
 
-    def begin(self, number: int, corrects_norms: bool = True) -> bool:
+    def begin(self, number: int, corrects_norms: bool = True, code: GradientCode | None = None) -> bool:
         """Share an optimizer's gradients from now on; return False if it does so already."""
         reads = self._reads[number]
         if number in self.shared and self.shared[number].gradients is reads.view:
             return False
         # The statistics travel with the first optimizer's gradients.
         norms = self.correct_norms() if corrects_norms and not number else None
-        self.shared[number] = SharedGradients(self._party, number, reads.optimizer, reads.view, norms, self._watch)
+        self.shared[number] = SharedGradients(
+            self._party, number, reads.optimizer, reads.view, norms, self._watch, code
+        )
         return True
 
     def end(self, number: int) -> bool:

@@ -54,13 +54,14 @@ class Divider:
         self._script = script
         self._division = script.division
         self._gradients = gradients
-        self._place = place
+        self._first_place = place
         self._warn = processes.warn
         self._inner_sums: list[str] = []  # the warnings that are due when an inner loop is divided
         self._is_sharded = processes.shards > 1
         self.shape = StepShape(script.division, script.optimizers, place.size * place.is_fixed, processes.log)
         self._times = StepTimes(processes.read_own_seconds)
         self._divisor = OwnDivisor()
+        self._counted = (0.0, 0.0)  # the sums of the steps' counts and coverages; see `weigh_by_count`
         self._items: Any = None
         self._start: int | None = None
         self._source = LoopSource([])
@@ -83,6 +84,12 @@ class Divider:
         """Follow the script's backward passes until `stack` is closed."""
         self._gradients.on_scaling = self._note_scaling
         stack.enter_context(watch_backward(self._follow_backward))
+
+    @property
+    def _place(self) -> Place:
+        """That of this process among those that divide a step."""
+        seat = self._division.seat
+        return self._first_place if seat is None else self._first_place._replace(number=seat[0], size=seat[1])
 
     @property
     def is_in_order(self) -> bool:
@@ -109,9 +116,24 @@ class Divider:
         """Return those that one machine would have in a divided step."""
         return len(self._step) or 1
 
+    def weigh_by_count(self, count: float) -> None:
+        """Weight a federation's worker by the count, such as its tokens, by which a framework divides its losses.
+
+        Args:
+            count: The mean of this worker's processes in the present step.
+        """
+        if self._place.is_fixed:  # whose processes have agreed on one count
+            return
+        counts = self._counted[0] + count * self._place.size
+        coverages = self._counted[1] + self._gradients.coverage
+        self._counted = (counts, coverages)
+        for number in range(len(self._gradients.reads)):
+            self._gradients.divisors[number] = (count, count)
+            self._gradients.whole_divisors[number] = counts / coverages if counts and coverages else 1.0
+
     def _count_own(self) -> int:
-        """Return the pieces of a process that has its own batches."""
-        return self._division.pieces.count_own(self._division.parts or 1)
+        """Return the pieces of a process whose node computes a whole step from its own batches."""
+        return self._division.pieces.count_own(1)
 
     def begin_pass(self, items: PassItems, start: int | None, source: LoopSource) -> None:
         """Take the arguments of `Passes.run`."""
@@ -153,10 +175,14 @@ class Divider:
             self.share = self._find_share_of_rows()
         elif self._division.is_given:
             self.share = 1 / self._division.pieces.total
+        self._note_coverage()
         self._divisor.begin_step()
         self._gradients.divisors.clear()
         if self._division.pieces.total > 1 or self._division.is_observing:
             self._times.begin_step()
+
+    def _note_coverage(self) -> None:
+        self._gradients.coverage = sum(each.scale for each in self._planned) / len(self._step) if self._planned else 1.0
 
     def _find_share_of_rows(self) -> float:
         return 1 / self._place.size if self.is_in_order else self._count_own() / self.shape.rows
@@ -204,6 +230,7 @@ class Divider:
         item = self._take_item(turn)
         self._run += 1
         if self.shape.watch is not None:
+            self._division.has_micro_batches |= self._run > 1
             self.shape.watch.begin_iteration()
         cadence = self.shape.cadence
         if cadence is not None and cadence.counter is not None:
@@ -233,6 +260,7 @@ class Divider:
         picks: Iterator[Pick | None]
         if rows:
             self.scale = self._cut(turn.position).scale
+            self._gradients.coverage = self.scale
             picks = (self._cut(each).pick for each in range(turn.position, items.length))
         elif turn.pick is not None:
             picks = (each.pick for each in chain([turn], list(self.turns), self._forecast_turns()))
@@ -258,6 +286,7 @@ class Divider:
             return position
         self._has_missed = True
         self.share = 1.0
+        self._gradients.coverage = 1.0
         scale = max(each.scale for each in self._planned)
         if self._is_confirmed:
             return position
@@ -272,6 +301,7 @@ class Divider:
         self._gradients.watch_reads()
         if shape.watch is not None and shape.inner_watch is None:
             self._script.same_batch_remedy = ""  # until they are divided, the workers may have the same ones
+            self._division.has_micro_batches |= len(step) > 1
             frames = list_consumers(sys._getframe())
             code = find_loop(frames[-1]) if frames else None
             self._inner_sums = [] if code is None else explain_step_sums(code)
@@ -284,6 +314,7 @@ class Divider:
             return
         self._step = step
         self._planned = self._plan_inner_loop(step)
+        self._note_coverage()
         self._has_missed = True  # the outer loop has no turns
         self.share = len(self._planned) / len(step)
         while self._inner_sums and self.share < 1 and self.has_partial_sums:

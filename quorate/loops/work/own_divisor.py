@@ -56,4 +56,5 @@ class OwnDivisor:
         scales = [each.scale for each in turns if each.scale]
         if scales:
             gradients.reads[number].multiply(1 / scales[0])
+        gradients.whole_divisors[number] = 1 / (self._whole[number] or factor)
         gradients.divisors[number] = (1 / factor, len(scales) / len(turns) / factor)

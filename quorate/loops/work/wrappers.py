@@ -57,11 +57,13 @@ class Unwrapped:
     def follow(self, items: Iterator[tuple[int, Any]]) -> Generator[Any, None, None]:
         """Yield what the wrappers would make of a pass's items, and leave them where one machine would."""
         reached = 0
+        furthest = 0  # a step that could not be divided after all goes back to the items that it has skipped
         try:
             for position, item in items:
-                if self.index is not None:
-                    advance(self.index, position + 1 - reached)
                 reached = position + 1
+                if self.index is not None and reached > furthest:
+                    advance(self.index, reached - furthest)
+                    furthest = reached
                 yield item if self.start is None else (self.start + position, item)
         except GeneratorExit:
             if self.start is not None:

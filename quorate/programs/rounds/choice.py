@@ -21,7 +21,6 @@ from quorate.programs.local_steps.planner import (
     Forecast,
     Link,
     Workers,
-    find_longest_cycle,
     forecast_risk,
     forecast_rounds,
     plan_rounds,
@@ -62,7 +61,7 @@ class _Times(NamedTuple):
     """Measured seconds.
 
     Args:
-        step: Of a whole step.
+        step: Of a step.
         upload: Of the whole model's changes, on the slowest link; likewise `download`.
         latency: From the last update of a round to its result, without the transfers.
         waiting: The further time for which a typical update waits for the last one.
@@ -88,7 +87,7 @@ class _ChangeDetector:
     """
 
     def __init__(self) -> None:
-        self._saved: dict[tuple[int, int, bool, float], float] = {}  # by fragments, interval, `is_coarse`, parts
+        self._saved: dict[tuple[int, int, bool], float] = {}  # by fragments, interval and `is_coarse`
         self._noise: deque[float] = deque(maxlen=4 * _KEPT)
         self._changes = 0
         self._last: tuple[Sequence[Link], Workers] | None = None
@@ -100,13 +99,13 @@ class _ChangeDetector:
             self._noise.append(abs(log(ratio)))
         self._last = (links, workers)
 
-        candidate = (best.rounds.fragments, best.rounds.interval, best.link.is_coarse, best.parts)
+        candidate = (best.rounds.fragments, best.rounds.interval, best.link.is_coarse)
         self._saved.setdefault(candidate, 0.0)
         steps = _FEWEST * current.rounds.interval
-        for (fragments, interval, is_coarse, parts), saved in self._saved.items():
-            other = forecast_rounds(fragments, interval, links[is_coarse], workers.divide(parts), WITH_SERVER)
+        for (fragments, interval, is_coarse), saved in self._saved.items():
+            other = forecast_rounds(fragments, interval, links[is_coarse], workers, WITH_SERVER)
             gain = current.cost / other.cost - _WORTH
-            self._saved[fragments, interval, is_coarse, parts] = max(0.0, saved + steps * gain)
+            self._saved[fragments, interval, is_coarse] = max(0.0, saved + steps * gain)
 
         noise = median_low(self._noise or [0.0])  # a lasting change is a single jump, which a median ignores
         threshold = min(_MOST_STEPS, _STEPS_PER_NOISE * noise * self._changes**2)
@@ -173,16 +172,11 @@ class Chooser:
             self._links = {worker: each for worker, each in self._links.items() if worker in members}
         self._rounds += 1
         times = self._measure(pace, liars) if self._rounds % _FEWEST == 0 else None
-        method = self._method
-        pieces = self._find_pieces(members) if has_clock and pace.adaptive_rate and not pace.skew else Pieces()
-        processes = median_low([each.last.processes for each in self._links.values()] or [1])
-        possible = pieces.list_parts(min(len(members) * processes, method.max_gain or inf))
-        is_impossible = pace.parts not in possible
-        if is_impossible or (times is None and not pace.number):  # until the links are known, short steps cost least
-            parts = min(possible, key=lambda each: abs(each - pace.parts)) if pace.number else possible[-1]
-            pace = pace.model_copy(update={"parts": parts})
         if times is None:
             return pace
+        method = self._method
+        processes = median_low(each.last.processes for each in self._links.values())
+        micro_batches = median_low(each.last.micro_batches for each in self._links.values())
         workers = Workers(
             max(2, len(members)),
             times.step,
@@ -191,16 +185,14 @@ class Chooser:
             lookahead=method.lookahead,
             has_clock=has_clock,
             processes=processes,
-            pieces=pieces,
-            most_parts=min(len(members) * processes, method.max_gain or inf),
-        ).divide(pace.parts)
+            pieces=Pieces(micro_batches=micro_batches),
+        )
         may_follow = has_clock and pace.adaptive_rate and not pace.skew
         may_follow &= method.takes_single_updates and method.weighting != "equal"
         self.followers = self._choose_followers(pace, workers) if may_follow else frozenset()
         if self.followers:
             times = self._measure(pace, liars, self.followers) or times
-            workers = workers._replace(size=max(2, len(members - self.followers)), step_seconds=times.step, parts=0.0)
-            workers = workers.divide(pace.parts)
+            workers = workers._replace(size=max(2, len(members - self.followers)), step_seconds=times.step)
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
         limits = WITH_SERVER
         allowed = links
@@ -209,24 +201,13 @@ class Chooser:
             workers = workers._replace(has_clock=False)
             allowed = links[:1]
         current = forecast_rounds(pace.fragments, pace.period, links[pace.is_coarse], workers, WITH_SERVER)
-        longest = min(limits.longest_cycle, find_longest_cycle(workers, pace.is_coarse))
-        is_too_long = pace.cycle > longest or current.link not in allowed
+        is_too_long = pace.cycle > limits.longest_cycle or current.link not in allowed
         if step < self._hold and not is_too_long:
             limits = limits._replace(most_load=current.link.find_load(pace.cycle))
-            workers = workers._replace(most_parts=pace.parts)
         best = plan_rounds(allowed, workers, limits)
         if best is not None and (is_too_long or self._detector.update(current, best, links, workers)):
             return self._change(pace, step, times, current, best, workers)
         return pace.model_copy(update={"overlap": _find_overlap(current, workers)})
-
-    def _find_pieces(self, members: Collection[int]) -> Pieces:
-        """Return the pieces of the workers' steps: those of the most limited one, unless any can't divide them."""
-        reports = [self._links[each].last.step_pieces for each in members if each in self._links]
-        known = [each.pieces for each in reports if each is not None]
-        if not known or len(known) < len(reports):
-            return Pieces()
-        pieces = min(known, key=lambda each: (each.count_parts(each.fewest), each))
-        return pieces._replace(fixed_share=median_low(each.fixed_share for each in known))
 
     def _choose_followers(self, pace: Pace, workers: Workers) -> frozenset[int]:
         """Return the workers whose links would hold the others back."""
@@ -253,15 +234,11 @@ class Chooser:
         if times is None:
             return 0.0
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
-        fixed = workers._replace(step_seconds=times.step, parts=0.0, pieces=workers.pieces.fix(pace.parts))
-        best = plan_rounds(links, fixed, WITH_SERVER)
+        best = plan_rounds(links, workers._replace(step_seconds=times.step), WITH_SERVER)
         if best is None:
             return 0.0
-        speeds = {
-            worker: 1 / max(1.0, _find_whole_seconds(link.last) / times.step) for worker, link in self._links.items()
-        }
-        step_seconds = fixed.divide(pace.parts).step_seconds
-        delays = {worker: seconds / step_seconds + best.rounds.cycle for worker, seconds in followers.items()}
+        speeds = {worker: 1 / max(1.0, link.last.step_seconds / times.step) for worker, link in self._links.items()}
+        delays = {worker: seconds / times.step + best.rounds.cycle for worker, seconds in followers.items()}
         risk = forecast_risk(best.rounds.age, best.link.is_coarse)
         worth = sum(each.speed * find_trust(risk, each.lag) for each in find_efforts(speeds, delays).values())
         return find_gain(risk, worth) / best.seconds
@@ -270,8 +247,8 @@ class Chooser:
         self, pace: Pace, step: int, times: _Times, current: Forecast, best: Forecast, workers: Workers
     ) -> Pace:
         rounds = replace(best.rounds, overlap=_find_overlap(best, workers))
-        load = best.link.find_load(rounds.cycle) / workers.pieces.find_time_share(best.parts)
-        before = current.link.find_load(pace.cycle) / workers.pieces.find_time_share(pace.parts)
+        load = best.link.find_load(rounds.cycle)
+        before = current.link.find_load(pace.cycle)
         if load < before and self._has_sped_up:
             # A shared link looks faster than it is while it has room. So a failed trial is not repeated soon.
             self._hold = step + max(step // 2, 8 * rounds.cycle)
@@ -296,7 +273,6 @@ class Chooser:
             "overlap": rounds.overlap,
             "stretch": rounds.stretch,
             "is_coarse": best.link.is_coarse,
-            "parts": best.parts,
         }
         return pace.model_copy(update=changes)
 
@@ -304,7 +280,7 @@ class Chooser:
         """Return the times of the fastest worker and of the slowest links, without those that may be lies."""
         links = [each for worker, each in self._links.items() if worker not in without]
         delays = sorted(median(each.delays) for each in links if len(each.delays) >= _FEWEST)
-        steps = sorted(_find_whole_seconds(each.last) for each in links if each.last.step_seconds)
+        steps = sorted(each.last.step_seconds for each in links if each.last.step_seconds)
         uploads = sorted(median(each.uploads) for each in links if len(each.uploads) >= _FEWEST)
         downloads = sorted(median(each.downloads) for each in links if len(each.downloads) >= _FEWEST)
         if min(len(delays), len(steps), len(uploads), len(downloads)) <= liars:
@@ -338,14 +314,6 @@ class Chooser:
         )
 
 
-def _find_whole_seconds(update: Update) -> float:
-    """Return the time in which one of a worker's processes would compute a whole step."""
-    divided = update.step_pieces
-    if divided is None:
-        return update.step_seconds
-    return divided.whole_seconds or update.step_seconds
-
-
 def _count_round_steps(forecast: Forecast, links: Sequence[Link], workers: Workers) -> float:
     """Return the steps from the start of a step to its round's result, at a forecast's pace with the given times."""
     link = links[forecast.link.is_coarse]
@@ -354,9 +322,7 @@ def _count_round_steps(forecast: Forecast, links: Sequence[Link], workers: Worke
 
 def _find_overlap(forecast: Forecast, workers: Workers) -> int:
     """Return the steps within which a result arrives if the workers end their steps together."""
-    return max(
-        1, ceil(forecast.link.find_delay(forecast.rounds.fragments) / workers.divide(forecast.parts).step_seconds)
-    )
+    return max(1, ceil(forecast.link.find_delay(forecast.rounds.fragments) / workers.step_seconds))
 
 
 def describe_pace(pace: Pace) -> str:
@@ -364,8 +330,6 @@ def describe_pace(pace: Pace) -> str:
     if pace.shares_gradients:
         return "shared gradients"
     text = Rounds(pace.fragments, pace.period).describe()
-    if pace.parts > 1:
-        text += f", steps in {pace.parts:.3g} parts"
     if pace.adaptive_rate:
         text += ", adaptive rate"
     if pace.is_coarse:

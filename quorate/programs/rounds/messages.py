@@ -19,7 +19,6 @@ from quorate.core.flat_views import FlatView
 from quorate.core.messages import Message, size_in_bytes
 from quorate.core.tensor_files import iterate_bytes
 from quorate.programs.scaling.constants import LARGEST_BOOST
-from quorate.training.division import Pieces
 
 MOST_FRAGMENTS = 1024
 MOST_NUMBERS, LONGEST_NAME = 256, 64
@@ -41,7 +40,8 @@ PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
 _SAMPLED = 4096  # entries of a model that its checksum covers
 
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
-_Pieces = Annotated[int, Field(ge=1, lt=1 << 31)]
+Bits = Literal[1, 2, 4, 8, 32]
+"""Those of coded gradients; see `quorate.exchange.coded`."""
 Seconds = Annotated[float, Field(ge=0, le=1e9)]
 Version = Annotated[int, Field(ge=-1, lt=1 << 53)]
 """The number of rounds that a model includes; -1 for no model of the run."""
@@ -54,7 +54,7 @@ Counts = Annotated[
     dict[Name, Annotated[tuple[float, ...], Field(min_length=2, max_length=MOST_COUNTS)]], Field(max_length=MOST_COUNTS)
 ]
 """What parties have counted together, by name: their number, followed by the sums."""
-Topic = Literal["count", "roll", "step", "pause", "tally"]
+Topic = Literal["count", "roll", "step", "pause", "tally", "divide"]
 MetricKind = Literal["auc", "c_index", "confusion", "calibration"]
 Ending = Literal["usual", "own", "run"]
 """What the end of a worker's loop means: what its step says, only that it has no steps left, or the end of the run."""
@@ -81,8 +81,8 @@ class Pace(_Header):
         is_coarse: Whether changes have the method's coarse codec.
         skew: That of the rule's `Conditions`.
         shares_gradients: Whether the workers step with their mean gradient, and send their changes only when asked.
-        parts: Those into which the workers divide a script's step.
-        divided_gain: The steps of one machine that such a step is worth; 0 if steps are whole.
+        divides: Whether "auto" has chosen that for one machine's steps, whose micro-batches the workers divide.
+        has_divided: Whether it has given that up.
     """
 
     number: Count = 0
@@ -95,13 +95,13 @@ class Pace(_Header):
     is_coarse: bool = False
     skew: Annotated[float, Field(ge=0, le=1)] = 0.0
     shares_gradients: bool = False
-    parts: Annotated[float, Field(ge=1, le=1e6)] = 1.0
-    divided_gain: Annotated[float, Field(ge=0, le=LARGEST_BOOST)] = 0.0
+    divides: bool = False
+    has_divided: bool = False
 
     @property
     def gain(self) -> float:
         """The steps that a clock counts for each step."""
-        return max(1.0, self.divided_gain or self.boost)
+        return max(1.0, self.boost)
 
     @property
     def cycle(self) -> int:
@@ -273,23 +273,6 @@ class Hello(_Header):
         return self.model_copy(update={**known, "training": getattr(state, "training", self.training)})
 
 
-class StepPieces(_Header):
-    """The `Pieces` of a script's step, and the time in which a process would compute all; 0 if it is unknown."""
-
-    total: _Pieces
-    fewest: _Pieces
-    most: _Pieces
-    joined: _Pieces
-    micro_batches: _Pieces
-    fixed_share: Annotated[float, Field(ge=0, le=1)]
-    whole_seconds: Seconds
-
-    @property
-    def pieces(self) -> Pieces:
-        """These fields without `whole_seconds`."""
-        return Pieces(*(getattr(self, name) for name in Pieces._fields))
-
-
 class Update(_Header):
     """A worker's changes of some fragments. It may hold none, and then only says how far the worker is.
 
@@ -319,8 +302,7 @@ class Update(_Header):
         processes: Those of its processes whose own steps it averages, as it does with a clock.
         passes: If its loop ends a run of unknown length, its steps over the length of its loader; otherwise 0.
         follows_validation: Whether its script has left the loop without a step since a pooled validation.
-        normalises: Whether the trial has shown that its optimizers divide by the size of the gradients.
-        step_pieces: How its step can be divided; None if it can't.
+        micro_batches: Those of its step.
         lacks_room: Whether shared gradients would not fit into its free memory.
     """
 
@@ -356,8 +338,7 @@ class Update(_Header):
     ending: Ending = "usual"
     follows_validation: bool = False
     passes: Annotated[float, Field(ge=0, le=1e9)] = 0.0
-    normalises: bool = False
-    step_pieces: StepPieces | None = None
+    micro_batches: Annotated[int, Field(ge=1, lt=1 << 31)] = 1
     lacks_room: bool = False
 
 
@@ -481,13 +462,26 @@ class Reply(_Header):
     refusal: Annotated[str, Field(max_length=500)] = ""
 
 
+class Coded(_Header):
+    """The format of a term's coded gradients.
+
+    Args:
+        steps: The means that its bucket has decoded.
+        blocks: Those of each section.
+    """
+
+    bits: Bits
+    steps: Count
+    blocks: tuple[Count, Count, Count, Count]
+
+
 class Term(_Header):
     """A party's part of a sum, after which it waits for the `Total`; see `quorate.loops.federation.parties`.
 
     Args:
         sequence: Its number among this process's terms.
         topic: Something to count once in a run, a wish to join the roll, a step's vector, a wish for the model to stay
-            as it is, or a validation.
+            as it is, a validation, or a wish to divide the steps.
         name: That of the count or of the step's vector; for a validation, the metric that chooses the best model.
         part: Its place among the `parts` of a step's vector, which are sent without waiting for their totals.
         clock: The script's, with its credit.
@@ -509,6 +503,9 @@ class Term(_Header):
         forms: A validation's further metrics, whose counts of a `stage` follow the words of its `names`.
         edges: The checksum of the bins of those counts.
         noise: None unless the step has a share of the parties' noise.
+        coded: None unless it has coded gradients, in place of `entries`.
+        divides: Whether the worker divides one machine's steps with the others, or is finding out how.
+        step_seconds: The time of its last step without waiting, and `whole_seconds` that of an undivided one, or 0.
     """
 
     kind: Literal["term"] = "term"
@@ -542,6 +539,10 @@ class Term(_Header):
     stage: Count = 0
     edges: Count = 0
     noise: Noise | None = None
+    coded: Coded | None = None
+    divides: bool = False
+    step_seconds: Seconds = 0.0
+    whole_seconds: Seconds = 0.0
 
 
 class Total(_Header):
@@ -566,6 +567,8 @@ class Total(_Header):
         problem: Why it has no result; `are_apart`: since the parties' weights differ.
         best: The best value of the run for the metric that chooses the best model.
         members: With a count or a new roll, the names of the parties that are connected.
+        seat: The party's number in a new roll, from 0.
+        bits: Those of that roll's coded gradients, if it has any.
     """
 
     kind: Literal["total"] = "total"
@@ -591,6 +594,8 @@ class Total(_Header):
     are_apart: bool = False
     members: Annotated[tuple[Name, ...], Field(max_length=1 << 12)] = ()
     best: float | None = None
+    seat: Count = 0
+    bits: Bits | None = None
 
 
 Header = Hello | Update | Upload | WantsModel | Farewell | Welcome | Result | Call | Question | Reply | Term | Total

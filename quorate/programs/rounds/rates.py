@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from math import sqrt
 from statistics import harmonic_mean, median
 
 from quorate.core.log import Problem
@@ -46,7 +45,7 @@ class Rates:
             largest=_LARGEST_ROBUST_BOOST if method.is_robust else LARGEST_BOOST,
             max_gain=method.max_gain,
         )
-        self._state = rule.assume_boost(record.pace.boost * sqrt(record.pace.parts), self._conditions)
+        self._state = rule.assume_boost(record.pace.boost, self._conditions)
         self.watch = SkewWatch(record.pace)
         self._workers: list[int] = []  # of the efforts
         self._updates: dict[int, Update] = {}  # the last one of each worker
@@ -126,16 +125,13 @@ class Rates:
         self._conditions = self._conditions._replace(
             has_fixed_length=self._method.has_fixed_length or has_fixed_length,
             warms_up=all(each.warms_up for each in self._updates.values()),
-            normalises=all(each.normalises for each in self._updates.values()),
         )
         if self._method.pace is not None or self._method.adaptive_rate:
             return
         adapts = all(each.bears_gain for each in self._updates.values())
         if adapts != record.pace.adaptive_rate:
             self._state = rule.State()
-            record.pace = record.pace.model_copy(
-                update={"adaptive_rate": adapts, "boost": 1.0, "stretch": 1.0, "divided_gain": 0.0}
-            )
+            record.pace = record.pace.model_copy(update={"adaptive_rate": adapts, "boost": 1.0, "stretch": 1.0})
 
     def _follow_skew(self, skew: float) -> None:
         record = self._record
@@ -168,15 +164,12 @@ class Rates:
         self._conditions = self._conditions._replace(
             rounds=Rounds(pace.fragments, pace.period, overlap, self._method.lookahead),
             steps=self._record.step,
-            parts=pace.parts,
             skew=_shorten(self.watch.skew),
         )
         decision = rule.decide(self._state, self._conditions)
         if decision.has_exploded and self._conditions.efforts:
             self._tell_once("explosion", f"step {self._record.step}: {explosions.ADVICE}")
-        factors = {"boost": decision.boost, "stretch": decision.stretch}
-        factors["divided_gain"] = min(LARGEST_BOOST, decision.gain) if pace.parts > 1 else 0.0
-        self._record.pace = pace.model_copy(update=factors)
+        self._record.pace = pace.model_copy(update={"boost": decision.boost, "stretch": decision.stretch})
 
 
 def _shorten(value: float) -> float:

@@ -50,11 +50,13 @@ class Record(BaseModel):
 
     @field_validator("pace", mode="before")
     @classmethod
-    def _drop_worth(cls, pace: Any) -> Any:
-        """Read a pace that 0.7 to 0.9 have stored, with a key that nothing needs."""
-        if isinstance(pace, dict):
-            return {name: value for name, value in pace.items() if name != "worth"}
-        return pace
+    def _read_earlier_pace(cls, pace: Any) -> Any:
+        """Read a pace that 0.7 to 0.9 have stored, with keys that nothing needs."""
+        if not isinstance(pace, dict):
+            return pace
+        if pace.get("parts", 1) != 1:  # its factors were those of a part of the batch
+            pace = pace | {"boost": 1.0, "stretch": 1.0}
+        return {name: value for name, value in pace.items() if name not in ("worth", "parts", "divided_gain")}
 
     def forecast_steps(self, length: int | None) -> int | None:
         """Return the steps after which a run of a length ends; with `split_work`, that is a length of its clock."""

@@ -100,7 +100,9 @@ def case_the_processes_of_a_node_divide_a_step_and_average_their_gradients(folde
     with Federation(folder) as net:
         processes = [*start_node(net, accumulate, 0, 2), *start_node(net, accumulate, 1, 2)]
         runs, gradients = zip(*(each.result() for each in processes), strict=True)
-    assert gradients[0] == gradients[1] != gradients[2] == gradients[3]
+    assert gradients[0] == gradients[1]
+    assert gradients[2] == gradients[3]
+    assert gradients[0][:4] == gradients[2][:4]  # later, the server may find that steps as short as these gain nothing
     assert runs[0]["batches"][-1] != runs[1]["batches"][-1]
     for run in runs:
         assert run["weights"] == runs[0]["weights"]

@@ -94,7 +94,7 @@ def test_the_planner_gets_the_slowest_links_for_both_codecs_and_the_fastest_step
     usual = Link(latency, transfers[0], 8e-9 * ENTRIES, 0.002, max(up, down), waiting=3)
     coarse = Link(latency, transfers[1], 16e-9 * ENTRIES, 0.002, max(size * max(up, down), 2), 3, size, True)
     assert planner.links == [pytest.approx(usual), pytest.approx(coarse)]
-    assert planner.workers == Workers(3, 1.5, adaptive_rate=True, lookahead=0.5, parts=1, most_parts=3)
+    assert planner.workers == Workers(3, 1.5, adaptive_rate=True, lookahead=0.5)
     assert planner.limits == WITH_SERVER
 
 
@@ -104,7 +104,7 @@ def test_sums_take_two_bytes_for_an_entry_and_overlap_only_half(planner):
     choose(chooser, 1, vary(PACE, adaptive_rate=False), has_clock=True)
     (link,) = planner.links
     assert (link.latency, link.transfer, link.serial) == pytest.approx((0, 3 + 0.5, 0.5))
-    assert planner.workers == Workers(2, 2.0, is_adaptive=True, has_clock=True, parts=1, most_parts=1)
+    assert planner.workers == Workers(2, 2.0, is_adaptive=True, has_clock=True)
 
 
 def test_a_better_pace_gets_the_next_number_and_keeps_the_boost(planner):

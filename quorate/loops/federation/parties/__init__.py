@@ -12,6 +12,9 @@ round has ended, so all parties merge it before the same update.
 The parties that get each total are the *roll*. They have the same units for their terms, since they have seen the same
 totals. Whenever one joins or has missed a total, the roll is called anew, and all begin their units again.
 
+Workers with the same data use these sums to divide one machine's steps. A roll gives each its seat, and so its share of
+the micro-batches. Their gradients are `coded`, and the server judges whether that pays (`division`).
+
 For a validation (`validator`), the parties pause, and all get one model. The server decides the result once, and
 records it with that model (`pooling`). A party that is behind skips its steps until it has reached the others.
 """

@@ -8,12 +8,13 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from quorate.core.layout import Layout
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.loops.federation.masks.holder import SENDER
 from quorate.loops.federation.masks.unmasking import Committee, Unmasking
 from quorate.loops.federation.masks.words import decode_numbers, describe_numbers
-from quorate.loops.federation.parties import terms
+from quorate.loops.federation.parties import coded, terms
 from quorate.loops.federation.questions import Tensors, Waiting
 from quorate.loops.step import codes
 from quorate.programs.rounds.coding import HOST, read_message
@@ -33,7 +34,7 @@ class Received(NamedTuple):
 
 
 class Sum(NamedTuple):
-    """The workers in a sum, its exact numbers (k,), and its values (d,) if it has any."""
+    """The workers in a sum, its exact numbers (k,), and its values (d,) if it has any; coded ones are not added."""
 
     workers: list[int]
     numbers: Tensor
@@ -44,12 +45,12 @@ class Adder:
     """Checks and adds terms.
 
     Args:
-        entries: The most values of a term.
+        layout: That of the model's parameters, which limits the values of a term.
         unmasking: None if terms have no masks.
     """
 
-    def __init__(self, entries: int, unmasking: Unmasking | None, observer: Observer) -> None:
-        self._entries = entries
+    def __init__(self, layout: Layout, unmasking: Unmasking | None, observer: Observer) -> None:
+        self._layout = layout
         self._unmasking = unmasking
         self._observer = observer
         self._committees: dict[int, Committee] = {}
@@ -65,8 +66,10 @@ class Adder:
 
     def read(self, worker: int, term: Term, tensors: Tensors) -> Tensors:
         """Return the tensors of a term, or raise `InvalidMessage`; none if they can't be used."""
-        if term.entries > self._entries:
+        if term.entries > self._layout.numel:
             raise InvalidMessage(f"gradients with {term.entries} entries")
+        if term.coded is not None and (term.entries or term.topic != "step" or self._unmasking is not None):
+            raise InvalidMessage("coded gradients in a term that can't have them")
         if term.is_fault or not term.numbers:
             return {}
         if self._unmasking is not None:
@@ -78,6 +81,8 @@ class Adder:
             floats = (torch.empty(term.entries, dtype=torch.float32, device="meta"),)
             template = floats if term.is_exact else codes.describe(term.entries)
             found[terms.VALUES] = read_message(tensors, terms.VALUES, template)
+        elif term.coded is not None:
+            found[terms.VALUES] = read_message(tensors, terms.VALUES, coded.describe_message(term.coded, self._layout))
         return found
 
     def _read_masked(self, worker: int, term: Term, tensors: Tensors) -> Tensors:
@@ -151,6 +156,8 @@ class Adder:
         return total
 
     def _decode(self, term: Term, tensors: Tensors) -> Tensor | None:
+        if term.coded is not None:
+            coded.require_usable(term.coded, tensors[terms.VALUES], _LARGEST)
         if not term.entries:
             return None
         if not tensors[terms.VALUES][-1].abs().sum() < _LARGEST:

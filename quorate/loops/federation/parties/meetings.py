@@ -13,15 +13,27 @@ from torch import Tensor
 
 from quorate.core.messages import Message
 from quorate.core.trees import Tree, leaf
-from quorate.loops.federation.parties import terms
+from quorate.exchange.coded.buckets import BITS
+from quorate.exchange.coded.messages import Owner
+from quorate.loops.federation.parties import coded, terms
 from quorate.loops.federation.parties.adder import Adder, Received, Sum
+from quorate.loops.federation.parties.division import DivisionWatch
 from quorate.loops.federation.parties.pooling import Archive, Attendance, Pooling
 from quorate.loops.federation.questions import Tensors, Waiting
 from quorate.loops.parties import binned, tallies
 from quorate.loops.parties.metrics import OTHER_FORMS
 from quorate.loops.step import codes
 from quorate.programs.rounds.member import Member
-from quorate.programs.rounds.messages import MOST_COUNTS, MOST_PARTS, MOST_VALUES, InvalidMessage, Packet, Term, Total
+from quorate.programs.rounds.messages import (
+    MOST_COUNTS,
+    MOST_PARTS,
+    MOST_VALUES,
+    Coded,
+    InvalidMessage,
+    Packet,
+    Term,
+    Total,
+)
 from quorate.programs.rounds.method import Method
 
 _RETURN_SECONDS = 30.0  # for which the others wait for a party whose connection has ended, before they lack its data
@@ -46,6 +58,10 @@ class Host(Archive, Protocol):
     def lacks_updates(self) -> bool:
         """Whether a round is due that too few workers have reached."""
 
+    @property
+    def is_about_to_divide(self) -> bool:
+        """Whether a worker's wish to divide the steps will change the pace."""
+
     def list_known(self) -> Collection[int]:
         """Return the workers that have taken part in the run."""
 
@@ -65,6 +81,7 @@ class Meetings:
     Args:
         present: The connected workers.
         send: Takes a worker and its packet.
+        bits: Those of coded gradients, if the settings fix them.
     """
 
     def __init__(
@@ -75,6 +92,7 @@ class Meetings:
         present: Mapping[int, Member],
         send: Callable[[int, Packet], None],
         now: float,
+        bits: int | None = None,
     ) -> None:
         self._host = host
         self._method = method
@@ -89,7 +107,12 @@ class Meetings:
         self._roll_number = 0
         self._left: dict[int, float] = {}  # when the connections of the roll's workers have ended
         self._residuals: dict[tuple[str, int], Tensor] = {}
+        self._owners: dict[tuple[str, int], tuple[Coded, Owner]] = {}  # each with the format of its last mean
         self._has_masks = bool(method.summed)
+        self._bits = bits  # of the roll
+        self._chooses_bits = bits is None and not self._has_masks
+        self.division = DivisionWatch(bits or BITS[0], self._chooses_bits)
+        """Judges the roll's steps while the pace `divides`."""
         self._pooling = Pooling(host, adder, self._has_masks)
         self._positions: dict[int, tuple[int, int]] = {}  # of each worker's last term
         self._last_loss = now  # when a connection has last ended, also with an earlier server
@@ -160,6 +183,7 @@ class Meetings:
         self.roll = set()
         self._roll_number = 0
         self.are_alike = False
+        self.division.obstacle = ""
 
     def note_round(self, now: float) -> None:
         """Learn that a round has ended; one that was called here also shows how long the changes take to arrive."""
@@ -320,6 +344,10 @@ class Meetings:
                 if not self._shares_gradients:  # which the worker learns from a result
                     self._drop_terms(worker)
                 continue
+            if term.topic == "divide":
+                if not self._host.is_about_to_divide:
+                    self._answer(self._take({worker: self.waiting[worker]}), {})
+                continue
             if self._answer_from_record(worker, term):
                 continue
             committee = self._adder.find_committee() if term.numbers else None
@@ -453,7 +481,13 @@ class Meetings:
         self.roll = set(group)
         self._roll_number = secrets.randbits(50) + 1
         self._residuals.clear()
-        self._answer(group, {}, roll=self._roll_number, parties=len(group), **place)
+        self._owners.clear()
+        self.division = DivisionWatch(self.division.bits, self._chooses_bits)
+        if self._chooses_bits:
+            self._bits = self.division.bits if self._host.record.pace.divides else None
+        common = {"roll": self._roll_number, "parties": len(group), "bits": self._bits, **place}
+        for seat, worker in enumerate(sorted(group)):
+            self._answer({worker: group[worker]}, {}, seat=seat, **common)
         yield from ()
 
     def _add_step(self, group: Group, has_newcomer: bool, now: float) -> Waiting[None]:
@@ -478,10 +512,16 @@ class Meetings:
         found = None
         if has_quorum and not has_overflow and len(noises) == 1 and not lacks_noise:
             found = yield from self._adder.add(alike)
+        term = next(iter(alike.values())).term
         self.are_alike = all(each.term.are_alike for each in alike.values())
-        self.gain = next(iter(alike.values())).term.gain
+        self.gain = term.gain
         calls_roll = has_newcomer or len(alike) < len(group) or lacks_noise
-        is_urgent = calls_roll or self.are_alike or self._needs_round or (bool(faults) and not has_overflow)
+        calls_roll |= term.divides and len(alike) < term.parties  # the others take over a lost worker's micro-batches
+        if self._host.record.pace.divides:
+            self.division.add([each.term for each in alike.values()], now)
+            calls_roll |= self._chooses_bits and self.division.bits != self._bits
+        may_end_sharing = self.are_alike or bool(self.division.obstacle)
+        is_urgent = calls_roll or may_end_sharing or self._needs_round or (bool(faults) and not has_overflow)
         is_due = has_quorum and (is_urgent or self._is_round_due(place["step"] + 1, now))
         if is_due:
             self._needs_round = False
@@ -490,8 +530,20 @@ class Meetings:
         if found is None:
             self._answer(alike, {}, **fields)
         else:
-            term = next(iter(alike.values())).term
-            self._answer(alike, self._encode(term, found), parties=len(found.workers), **fields)
+            tensors = self._encode(term, found)
+            if term.coded is not None:
+                messages = [alike[each].tensors[terms.VALUES] for each in found.workers]
+                tensors[terms.VALUES] = self._average_coded((term.name, term.part), term.coded, messages)
+            self._answer(alike, tensors, parties=len(found.workers), **fields)
+
+    def _average_coded(self, name: tuple[str, int], form: Coded, messages: list[Message]) -> Message:
+        """Return the mean of a bucket's checked messages; what rounding leaves out goes with the next one."""
+        last, owner = self._owners.pop(name, (None, Owner()))
+        if last is None or (last.bits, last.blocks) != (form.bits, form.blocks):
+            owner = Owner()
+        if len(self._owners) < _MOST_OPTIMIZERS * MOST_PARTS:
+            self._owners[name] = (form, owner)
+        return coded.to_message(owner.average(coded.find_format(form), list(map(coded.to_bytes, messages))))
 
     def _is_round_due(self, step: int, now: float) -> bool:
         gap = step - self._host.record.step

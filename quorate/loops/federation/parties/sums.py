@@ -9,17 +9,19 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import RunError
+from quorate.core.layout import Layout
 from quorate.core.messages import Message
 from quorate.core.terminal import escape_line
 from quorate.loops.federation.masks.holder import Holder, add_masks
 from quorate.loops.federation.masks.words import encode_numbers
 from quorate.loops.federation.parties import terms
+from quorate.loops.federation.parties.coded import TermCode, find_sparse_rows
 from quorate.loops.federation.parties.worker import PartyWorker
 from quorate.loops.node.team import Team
 from quorate.loops.parties.sums import Summed
 from quorate.loops.script.clock import Clock
 from quorate.programs.rounds.coding import read_message
-from quorate.programs.rounds.messages import InvalidMessage, Noise, Packet, Term, Topic, Total
+from quorate.programs.rounds.messages import MOST_PARTS, InvalidMessage, Noise, Packet, Term, Topic, Total
 
 _MOST_OBJECTIONS = 3
 _NOT_COUNTED = (
@@ -70,6 +72,9 @@ class ServerSums:
         self._holders: Tensor | None = None
         self._sequence = 0
         self._parties = 0  # of the roll
+        self._bits: int | None = None
+        self.seat: tuple[int, int] | None = None
+        """This party's number in the last roll, and the size of that roll."""
         self.members: set[str] = set()
         """The names of the parties, as the server has given them."""
         self._calls_roll = False
@@ -144,23 +149,44 @@ class ServerSums:
     def call_roll(self) -> bool:
         """Join the parties that share gradients, if that is due; return whether the roll is a new one."""
 
-        async def ask(worker: PartyWorker) -> float | None:
+        async def ask(worker: PartyWorker) -> tuple[float | None, tuple[int, int] | None]:
             if worker.is_in_roll and not self._calls_roll:
-                return None
+                return None, None
             while worker.shares_gradients and not worker.averager.called.is_final:
                 answer = await self.ask(worker, self.make_term(worker, "roll"), {})
-                if answer is not None and answer[0].is_skipped:
+                if answer is None:
+                    continue
+                total = answer[0]
+                if total.is_skipped:
                     worker.is_step_skipped = True
-                    return answer[0].clock
-                if answer is not None:
-                    worker.join_roll(answer[0])
-                    self._parties = answer[0].parties
-                    self._calls_roll = False
-                    return answer[0].clock
-            return None
+                    return total.clock, None
+                if total.seat >= total.parties:
+                    raise InvalidMessage(f"the seat {total.seat} in a roll of {total.parties}")
+                worker.join_roll(total)
+                self._parties = total.parties
+                self._bits = total.bits
+                self._calls_roll = False
+                return total.clock, (total.seat, total.parties)
+            return None, None
 
-        self.position = self.run(ask)
+        self.position, seat = self.run(ask)
+        if seat is not None:
+            self.seat = (seat[0], seat[1])
         return self.position is not None
+
+    def ask_to_divide(self) -> bool:
+        """Ask for shared gradients of divided steps; return whether the server has decided on its pace."""
+
+        async def ask(worker: PartyWorker) -> bool:
+            return await self.ask(worker, self.make_term(worker, "divide"), {}) is not None
+
+        return bool(self.run(ask))
+
+    def make_code(self, layout: Layout, sparse: Sequence[int], numbers: int, device: torch.device) -> TermCode | None:
+        """Return the code for the present roll, given the length of a step's exact numbers; None on other processes."""
+        if self._bits is None:
+            return None
+        return TermCode(layout, sparse, self._bits, min(MOST_PARTS, numbers), device)  # each term needs a number
 
     def add(
         self,
@@ -171,20 +197,27 @@ class ServerSums:
         is_fault: bool,
         is_scaled: bool,
         noise: Noise | None = None,
+        code: TermCode | None = None,
     ) -> Summed:
         """See `Sums`. A term whose total is lost is not sent again, since two sums might then differ by it alone."""
         is_fault |= not numbers.abs().max() <= terms.LARGEST_NUMBER
         # A key holder's reply would wait behind its further parts, so masked terms gain nothing from them.
         parts = [terms.Part(numbers, values)] if self.hides_weights else terms.split(numbers, values)
+        if code is not None:
+            parts = [terms.Part(each, None) for each in numbers.tensor_split(len(code))]
 
         def make_packets(worker: PartyWorker) -> Iterator[Packet]:
             common = {"name": name, "roll": worker.roll, "parties": self._parties, "parts": len(parts)}
             common |= {"is_fault": is_fault, "is_scaled": is_scaled, **self.report()}
-            common |= {"is_exact": spacing is None, "noise": noise}
+            common |= {"is_exact": spacing is None, "noise": noise, "step_seconds": worker.last_step_seconds}
             for part, (exact, rounded) in enumerate(parts):
                 entries = 0 if rounded is None else len(rounded)
+                common["coded"] = None if code is None else code.describe(part)
                 term = self.make_term(worker, "step", part=part, numbers=len(exact), entries=entries, **common)
-                yield Packet(term, {} if is_fault else self.pack(term, exact, rounded, spacing))
+                tensors = {} if is_fault else self.pack(term, exact, rounded, spacing)
+                if code is not None and values is not None and not is_fault:
+                    tensors[terms.VALUES] = code.encode(part, values)
+                yield Packet(term, tensors)
 
         async def ask(worker: PartyWorker) -> _Answer:
             if worker.is_step_skipped:
@@ -201,6 +234,8 @@ class ServerSums:
             if not first.parties or any(each.parties != first.parties for each in totals):
                 return _Answer(first.clock, has_overflow=any(each.has_overflow for each in totals))
             sums, self._values = terms.join(packets, parts, is_exact=spacing is None)
+            if code is not None and values is not None:
+                self._values = code.decode(packets, values).float().mul_(first.parties)
             return _Answer(first.clock, first.parties, sums.tolist())
 
         answer = _Answer(*self.run(ask))
@@ -233,3 +268,28 @@ class ServerSums:
             raise RunError(
                 f"this party can't share gradients: {escape_line(note)}", "run the same script at all parties"
             )
+
+
+class CodedSums:
+    """The sums of one optimizer's gradients, in the code of `quorate.exchange.coded`; see `GradientCode`."""
+
+    def __init__(self, sums: ServerSums, layout: Layout) -> None:
+        self._sums = sums
+        self._layout = layout
+        self._sparse: Sequence[int] = ()
+        self._code: TermCode | None = None
+
+    def describe(self, gradients: Tensor) -> list[bool]:
+        """Return whether each tensor's gradient is sparse."""
+        return find_sparse_rows(self._layout, gradients)
+
+    def restart(self, sums: Sequence[float]) -> None:
+        """Begin new buckets. A worker without a share of the step has only zeros, so any worker's word counts."""
+        self._sparse = [position for position, each in enumerate(sums) if each > 0.5]
+        self._code = None
+
+    def add(self, name: str, numbers: Tensor, values: Tensor, is_fault: bool, is_scaled: bool) -> Summed:
+        """Add up a step's terms."""
+        if self._code is None:
+            self._code = self._sums.make_code(self._layout, self._sparse, len(numbers), values.device)
+        return self._sums.add(name, numbers, values, None, is_fault, is_scaled, code=self._code)

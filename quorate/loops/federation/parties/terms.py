@@ -11,6 +11,7 @@ from torch import Tensor
 
 from quorate.core.digests import digest_of_json
 from quorate.core.messages import Message
+from quorate.exchange.coded.buckets import EXACT
 from quorate.loops.federation.masks.holder import demand_uploads
 from quorate.loops.federation.setup import Settings, Setup
 from quorate.loops.parties.party import describe_sharing
@@ -25,6 +26,8 @@ WORD_SPACING = 1 / 16
 """That of masked gradients, in their unit. It adds under 0.1 % to the variance of the mean."""
 LARGEST_NUMBER = 1e12
 """The limit of the exact numbers of a count or a step; masks encode no larger one."""
+SIDE_BITS = 0.5
+"""The usual bits for each weight that coded gradients have beside their `bits`."""
 _MOST_IN_SHORT_WORDS = 32  # parties, each of which may then send 64 units
 _EXACT_BASE = 1 << 21  # each of an exact value's two masked words has room for the sum of 1,000 parties'
 _PACKET_ENTRIES = 2000  # take as many bytes as the headers of a packet, down to those of TCP
@@ -85,8 +88,10 @@ def describe_terms(setup: Setup) -> str:
     """Return the line that announces shared gradients, with the size of a party's message."""
     settings = setup.settings
     entries = sum(prod(shape) for _, shape in setup.parameters)
-    bits = None
-    if wants_exact(settings):
+    bits: float | None = None
+    if settings.bits is not None:
+        bits = settings.bits if settings.bits == EXACT else settings.bits + SIDE_BITS
+    elif wants_exact(settings):
         bits = 64 if settings.secure_aggregation else 32
     elif settings.secure_aggregation:  # masked words can't be compressed
         bits = torch.iinfo(choose_word_type(settings.workers)).bits
@@ -144,7 +149,8 @@ def describe_sum(term: Term) -> tuple[object, ...]:
     """Return all in which the terms of one sum agree."""
     if term.topic == "tally":
         return term.topic, term.numbers, term.names, term.forms, term.stage, term.edges
-    return term.topic, term.name, term.is_exact, term.part, term.roll, term.parties, term.numbers, term.entries
+    kind = term.topic, term.name, term.is_exact, term.part, term.roll, term.parties, term.numbers, term.entries
+    return kind if term.coded is None else (*kind, term.coded)
 
 
 def compute_subject(term: Term) -> bytes:

@@ -40,6 +40,11 @@ class PartyWorker(PacedWorker):
         """Whether this worker has got all totals since the roll was called."""
         return bool(self.roll) and self._welcomes == self.averager.welcomes
 
+    @property
+    def last_step_seconds(self) -> float:
+        """The time of the last step outside exchanges; 0 before the first one."""
+        return self._step_seconds[-1] if self._step_seconds else 0.0
+
     async def ask(self, packets: Iterable[Packet]) -> list[Packet] | None:
         """Send some terms, and return their totals; None if the connection or the run has changed so that none come."""
         averager = self.averager

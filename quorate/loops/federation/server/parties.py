@@ -7,14 +7,15 @@ from typing import Protocol
 
 from quorate.core.log import Problem
 from quorate.core.trees import Tree, map_tree
+from quorate.exchange.coded.buckets import EXACT
 from quorate.loops.federation.parties.adder import Adder
 from quorate.loops.federation.parties.meetings import Meetings
 from quorate.loops.federation.parties.pooling import Validation
 from quorate.loops.federation.parties.quorum import LostQuorum
-from quorate.loops.federation.parties.terms import describe_terms
+from quorate.loops.federation.parties.terms import describe_terms, wants_exact
 from quorate.loops.federation.server.guarded import GuardedServer
 from quorate.loops.federation.setup import Setup
-from quorate.loops.parties.party import ALIKE
+from quorate.loops.parties.party import ALIKE, DIVIDING, NOT_DIVIDING
 from quorate.programs.local_steps.skew import NO_ROOM
 from quorate.programs.rounds.choice import Chooser
 from quorate.programs.rounds.member import Member
@@ -78,10 +79,13 @@ class PartiesServer(GuardedServer):
         self._has_told_of_room = False
         self._sharing = describe_terms(setup)
         self._always_shares = setup.settings.always_shares
+        self._may_divide = setup.settings.may_divide
         super().__init__(setup, observer, now, training, saved)
         method = self._method
-        adder = Adder(method.layout.numel, self._unmasking if method.summed else None, observer)
-        self._meetings = Meetings(self, method, adder, self._present, self._send, now)
+        adder = Adder(method.layout, self._unmasking if method.summed else None, observer)
+        bits: int | None = setup.settings.bits
+        is_exact = self._may_divide and wants_exact(setup.settings) and not method.summed
+        self._meetings = Meetings(self, method, adder, self._present, self._send, now, EXACT if is_exact else bits)
         self._lost_quorum = LostQuorum(method, self._members, self._present)
 
     @property
@@ -163,6 +167,15 @@ class PartiesServer(GuardedServer):
     def lacks_updates(self) -> bool:
         """Whether a round is due that too few workers have reached."""
         return self._settling is None and self._rule.lacks_quorum
+
+    @property
+    def is_about_to_divide(self) -> bool:
+        """Whether a worker's wish to divide the steps will change the pace."""
+        record = self.record
+        if not self._may_divide or record.is_over or record.pace.shares_gradients or record.pace.has_divided:
+            return False
+        is_asked = any(each.term.topic == "divide" for each in self._parties.waiting.values())
+        return is_asked and self._rule.may_change_pace and self._can_all_share and self._check_room()
 
     def list_known(self) -> Collection[int]:
         """Return the workers that have taken part in the run."""
@@ -254,6 +267,11 @@ class PartiesServer(GuardedServer):
         """Choose the pace after a round."""
         pace = self.record.pace
         may_change = not round.is_final and self._rule.may_change_pace
+        if may_change and self._chooser is not None and self.is_about_to_divide:
+            self._chooser.followers = frozenset()
+            self._observer.log(f"step {self.record.step}: {DIVIDING}")
+            self._change_pace(Pace(period=1, fragments=1, shares_gradients=True, divides=True))
+            return
         if not pace.shares_gradients:
             if pace.skew and may_change and self._chooser is not None and self._can_all_share and self._check_room():
                 self._chooser.followers = frozenset()
@@ -261,7 +279,13 @@ class PartiesServer(GuardedServer):
                 self._change_pace(Pace(period=1, fragments=1, shares_gradients=True, skew=pace.skew))
             return
         self._parties.note_round(self._now)
-        self.record.pace = pace.model_copy(update={"boost": self._parties.gain, "parts": 1.0, "divided_gain": 0.0})
+        self.record.pace = pace.model_copy(update={"boost": self._parties.gain})
+        if pace.divides:
+            obstacle = self._parties.division.obstacle if self._can_all_share else "a worker can't share gradients"
+            if may_change and obstacle:
+                self._observer.log(f"step {self.record.step}: {NOT_DIVIDING}, since {obstacle}")
+                self._change_pace(Chooser(self._method).choose_first().model_copy(update={"has_divided": True}))
+            return
         are_alike = self._parties.are_alike and not pace.skew and not self._always_shares
         if may_change and (are_alike or not self._can_all_share):
             if are_alike:
@@ -293,6 +317,8 @@ class PartiesServer(GuardedServer):
         round = super()._take_round(now)
         if round is not None or self._settling is not None:
             return round
+        if self.is_about_to_divide:
+            return self._rule.make_empty_round(is_last=False)
         is_ending = self._rule.is_ending
         is_blocked = any(each.term.topic == "step" for each in self._parties.waiting.values())
         why = self._lost_quorum.judge(now, is_blocked and not (self.has_open_round or is_ending), is_ending)

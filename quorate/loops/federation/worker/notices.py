@@ -12,10 +12,6 @@ from quorate.programs.rounds.choice import describe_pace
 from quorate.programs.rounds.messages import State
 
 _SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
-_MAY_AVERAGE = (
-    'the links carry a whole change in each step. "auto" still streams, so that no worker waits for one that fails;'
-    ' for one machine\'s model, use "synchronous_sgd" with `divide=True` and `workers=`'
-)
 FIRST_STEPS = 16
 """The steps of a worker after which its speed is known."""
 
@@ -28,7 +24,6 @@ class Notices:
         self._run = run
         self._has_told_weight = False
         self._has_told_skew = False
-        self._has_told_exact = False
         self._counted_from = (0, 0)  # this worker's steps and the run's, from which its speed counts
 
     def follow(self, before: State | None, has_reloaded: bool) -> None:
@@ -57,10 +52,6 @@ class Notices:
                 run.log(f"step {run.step + 1}: {describe_pace(run.state.pace)}")
             if self._script.clock.is_used and (text := describe_rare_averages(run.state.pace.cycle)):
                 run.log(text)
-            pace = run.state.pace
-            if pace.number and pace.parts > 1 and pace.cycle == 1 and not self._has_told_exact:
-                self._has_told_exact = True
-                run.log(_MAY_AVERAGE)
 
     def warn_of_repeated_samples(self, knows_place: bool) -> None:
         """Tell a replacement that begins its data anew. Augmentations would hide that from a comparison of batches."""

@@ -13,11 +13,11 @@ from torch import Tensor
 
 from quorate.exchange.named_buckets import bucket_layout
 from quorate.loops.federation.member.invitation import Invitation
-from quorate.loops.federation.parties.sums import Run, ServerSums
+from quorate.loops.federation.parties.sums import CodedSums, Run, ServerSums
 from quorate.loops.federation.parties.terms import describe_terms, wants_exact
 from quorate.loops.federation.parties.validator import Validator
 from quorate.loops.federation.worker.connection import Connection
-from quorate.loops.parties.party import OwnData, Party
+from quorate.loops.parties.party import DIVIDING, OwnData, Party
 from quorate.loops.parties.sums import OwnMetrics, Pooled
 from quorate.loops.step.gradients import Gradients
 from quorate.loops.step.gradients_view import GradientsView
@@ -108,10 +108,15 @@ class FederatedParty(ServerSums):
             if self._team.size == 1 and not self.party.keeps_steps:
                 reads.watch(trained.values(), fills_unused=True)
             self._begin_exchange(number)
-        self.party.log(describe_terms(setup))
+        self.party.log(DIVIDING if self._connection.state.pace.divides else describe_terms(setup))
 
     def _begin_exchange(self, number: int) -> None:
-        self.gradients.sharing.begin(number, corrects_norms=not self._connection.settings.stands_for_ddp)
+        settings = self._connection.settings
+        divides = self._connection.state.pace.divides
+        code = None
+        if settings.bits is not None or (divides and not self.has_masks):
+            code = CodedSums(self, self.gradients.reads[number].view.flat_layout.parameters)
+        self.gradients.sharing.begin(number, not (settings.stands_for_ddp or divides), code)
 
     def keep_gradients(self, number: int) -> None:
         """Leave an optimizer its own gradients, in a local step or after the run's end."""
@@ -148,9 +153,19 @@ class FederatedParty(ServerSums):
                 self._compare_clocks()
                 for shared in sharing.shared.values():
                     shared.restart()
-        if self._script.division.is_exact:
-            self.gradients.weigh_parties_by_divisors(number)
+        self._follow_division(number)
         sharing.exchange(number, self._connection.step, is_scaled)
+
+    def _follow_division(self, number: int) -> None:
+        """Weight the present gradients by their share of a divided step, and plan the next steps for the last roll."""
+        division = self._script.division
+        team = self._team
+        self.party.keeps_rate = division.gives_one_machine_step or self._connection.state.pace.divides
+        self.party.coverage = 1.0
+        if division.is_exact and self.seat is not None:
+            seat, parties = self.seat
+            division.seat = (seat + parties * team.rank, parties * team.size)
+            self.party.coverage = self.gradients.find_coverage(number, team.gather, parties * team.size)
 
     def list_rates(self) -> list[Sequence[float]]:
         """Return the learning rates of each optimizer's last update with shared gradients."""
@@ -182,7 +197,13 @@ class FederatedParty(ServerSums):
         sharing = self.gradients.sharing
         gain = sharing.factors[max(sharing.factors)].gain if sharing.factors else 1.0
         are_alike = all(each.are_alike for each in sharing.shared.values())
-        return {"are_alike": are_alike, "gain": round(min(LARGEST_BOOST, gain), 2)}
+        division = self._script.division
+        return {
+            "are_alike": are_alike,
+            "gain": round(min(LARGEST_BOOST, gain), 2),
+            "divides": division.gives_one_machine_step,
+            "whole_seconds": division.whole_seconds * division.pieces.find_time_share(1),
+        }
 
     def pool(self, own: OwnMetrics) -> Pooled:
         """See `Sums`."""

@@ -18,7 +18,7 @@ from quorate.loops.step.shared_rates import read_rates
 from quorate.loops.step.transport import Proposal
 from quorate.loops.step.trials import GainTrials
 from quorate.loops.step.watched import WatchedScript
-from quorate.programs.rounds.messages import Cursor, Schedule, StepPieces
+from quorate.programs.rounds.messages import Cursor, Schedule
 from quorate.training.division import Pieces
 from quorate.training.rate_tolerance import find_memory
 
@@ -60,10 +60,7 @@ class RunRates:
             fields["has_fixed_length"] = all(each.has_fixed_length for each in self._trials.responses)
             fields["processes"] = self._run.team.stepping
             fields["warms_up"] = any(each.warms_up for each in self._trials.responses)
-            fields["normalises"] = all(each.normalises for each in self._trials.responses)
-        division = self._script.division
-        if division.pieces.total > 1:
-            fields["step_pieces"] = StepPieces(**division.pieces._asdict(), whole_seconds=division.whole_seconds)
+        fields["micro_batches"] = self._script.division.pieces.micro_batches
         return fields
 
     def _describe_schedule(self, shared: Sequence[Sequence[float]]) -> Schedule:
@@ -148,14 +145,14 @@ class RunRates:
     def begin_local_steps(self) -> None:
         """Let each process take steps of its own, if a clock gains by that."""
         self._made_without_clock = self._run.made
-        self._follow_division()
+        self.follow_division()
 
-    def _follow_division(self) -> None:
+    def follow_division(self) -> None:
         """Divide the next steps as the server says. Processes that divide a step average their gradients."""
         run = self._run
         division = self._script.division
-        division.is_exact = run.settings.always_shares and bool(division.setting)
-        division.parts = 1.0 if run.is_sharing else run.state.pace.parts
+        division.is_exact = (run.settings.always_shares or run.state.pace.divides) and bool(division.setting)
+        division.parts = 1.0
         may_gain = run.state.pace.adaptive_rate or run.settings.program == "auto"
         if self._party.bears_gain and may_gain and not run.is_sharing and not division.joins_node:
             division.node_size = 1  # from now on, their optimizers differ
@@ -167,7 +164,7 @@ class RunRates:
         clock = self._script.clock
         if self._by_clock is None or self._share is None or self._trials is None:
             return
-        self._follow_division()
+        self.follow_division()
         if self._is_denied_gain():
             run.warn(self._trials.explain_no_gain(_OTHER_WORKER))
         offer = run.state.cursor

@@ -22,7 +22,7 @@ from quorate.loops.federation.worker.common_model import ServerModel
 from quorate.loops.federation.worker.connection import Connection
 from quorate.loops.federation.worker.gpu import WorkerGpu
 from quorate.loops.federation.worker.leaving import Leaving
-from quorate.loops.federation.worker.notices import Notices
+from quorate.loops.federation.worker.notices import FIRST_STEPS, Notices
 from quorate.loops.federation.worker.party import FederatedParty
 from quorate.loops.federation.worker.party_record import PartyRecord
 from quorate.loops.federation.worker.private_party import PrivateParty
@@ -32,7 +32,7 @@ from quorate.loops.federation.worker.schedules import Schedules
 from quorate.loops.federation.worker.script_end import ScriptEnd
 from quorate.loops.federation.worker.undone_merges import UndoneMerges
 from quorate.loops.node.team import Team
-from quorate.loops.parties.party import ALIKE, SHARDED, OwnData
+from quorate.loops.parties.party import ALIKE, NOT_DIVIDING, SHARDED, OwnData
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
 from quorate.loops.script.clock import Place
 from quorate.loops.script.script_objects import ScriptObjects
@@ -102,6 +102,7 @@ class ServerTransport:
         self._draws = ExitStack()
         self._record: PartyRecord | None = None
         self._first_batch_checksum = 0
+        self._may_ask_to_divide = settings.may_divide and not team.is_sharded
         self.samples = 0
 
     @property
@@ -237,15 +238,33 @@ class ServerTransport:
         run.is_sharing = shares
         if shares:
             self._party.begin_sharing(self.common.get_trained)
+            self._rates.follow_division()
             return
         self._party.end_sharing()
         if not run.is_over:
             self._rates.begin_local_steps()
-            if not run.state.pace.skew:
+            if run.state.pace.has_divided:
+                run.log(f"step {run.step}: {NOT_DIVIDING}; the server's log says why")
+            elif not run.state.pace.skew:
                 run.log(f"step {run.step}: {ALIKE}")
+
+    def _ask_to_divide(self) -> None:
+        """Ask for one machine's steps before the first update of a script that accumulates."""
+        run = self.processes
+        script = self._script
+        is_open = script.clock.is_used and run.made < FIRST_STEPS and not (run.is_over or run.state.pace.has_divided)
+        if not is_open or not run.team.follow_numbers([int(script.division.may_have_pieces)])[0]:
+            return
+        for number in range(len(script.optimizers)):  # a round may be merged meanwhile, which is no write of the script
+            script.check_writes(number)
+        lacks_room = not all(run.team.gather(self._has_room_for_sharing()))
+        self._may_ask_to_divide = not (lacks_room or self._party.ask_to_divide())
+        self._follow_pace()
 
     def exchange(self, optimizer: int, is_scaled: bool) -> None:
         """Replace the gradients by the parties' mean, if that is the pace."""
+        if self._may_ask_to_divide and not optimizer and not self.processes.is_sharing:
+            self._ask_to_divide()
         if not self.processes.is_sharing:
             self._party.keep_gradients(optimizer)
             return

@@ -196,6 +196,7 @@ def test_an_update_describes_the_script(make_process):
         "schedule": Schedule(step=9, made=1, origin=5, rates=(0.5, 2.0)),
         "entry_seconds": 0.0,
         "lacks_room": False,
+        "micro_batches": 1,
     }
 
 
