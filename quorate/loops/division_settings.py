@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from numbers import Integral
 from typing import Any, NamedTuple
 
 from quorate.core.errors import RecipeError
@@ -15,7 +14,7 @@ NAMES = ("divide", "cut_batches", "already_divided")
 class DivisionSettings(NamedTuple):
     """The arguments, with the default of the program in place of None."""
 
-    divide: int | bool = False
+    divide: bool = False
     cut_batches: bool = False
     already_divided: bool = False
 
@@ -27,32 +26,36 @@ class DivisionSettings(NamedTuple):
 
 
 def read_division(
-    given: Mapping[str, Any], chooses: bool, averages: bool, has_own_data: bool, adapts: bool = False
+    given: Mapping[str, Any], chooses: bool, averages: bool, has_own_data: bool, streams: bool = False
 ) -> DivisionSettings:
     """Read the arguments among all settings, or raise a `RecipeError`.
 
     Args:
         chooses: Whether the program chooses its strategy; `averages`: whether it always averages gradients.
-        adapts: Whether it is a stream with a measured rate, which can follow a fixed division.
+        streams: Whether it is a stream with a measured rate, whose refusal says what to use instead.
     """
     divide = given.get("divide")
-    if not (divide is None or isinstance(divide, bool) or (isinstance(divide, Integral) and int(divide) >= 1)):
-        raise RecipeError(f"`divide` is True, False or a number of parts; got {divide!r}", "divide=4")
+    if not isinstance(divide, bool | None):
+        raise RecipeError(
+            f"`divide` must be True or False, since a step is divided among all workers or not at all; got {divide!r}",
+            "divide=True for one machine's steps, or divide=False for whole steps on each worker",
+        )
     for name in NAMES[1:]:
         if not isinstance(given.get(name, False), bool):
             raise RecipeError(f"`{name}` must be True or False, got {given[name]!r}", f"{name}=True")
-    if not isinstance(divide, bool | None):
-        divide = int(divide) if int(divide) > 1 else False
-    used = [name for name, value in ({**given, "divide": divide}).items() if name in NAMES and value]
+    used = [name for name in NAMES if given.get(name)]
     if used and has_own_data:
         raise RecipeError(
             f"`{used[0]}` needs workers with the same data, but `samples` says that they differ",
             f"leave out `{used[0]}`",
         )
-    if used and not (chooses or averages or adapts):
+    if used and streams:
+        raise RecipeError(
+            f"a stream takes whole steps, since divided ones end with a worse model, so it has no `{used[0]}`",
+            f'use "auto", or "synchronous_sgd" with `{used[0]}=True` and `bits=1`; or leave out `{used[0]}`',
+        )
+    if used and not (chooses or averages):
         raise RecipeError(f"this program can't make up for a divided step, as `{used[0]}` needs", 'use "auto"')
-    if averages and not isinstance(divide, bool | None):
-        raise RecipeError("averaged gradients divide a step among all workers", 'divide=True, or use "auto"')
     if "already_divided" in used and len(used) > 1:
         other = next(name for name in used if name != "already_divided")
         raise RecipeError(f"with `already_divided`, nothing is left for `{other}` to divide", f"leave out `{other}`")

@@ -182,13 +182,11 @@ async def streaming_sgd(
             warms_up=has_clock and optimizer._tolerance.warms_up,
             skew=skew,
             max_gain=None if script is None else script.max_gain,
-            normalises=has_clock and optimizer._tolerance.normalises,
         )
         if script is not None:
             division = script.data.division
             pieces = division.pieces if crew is None else division.agreed
-            parts = pieces.count_parts(pieces.count_own(division.parts or 1))
-            conditions = conditions._replace(processes=() if pieces.joined > 1 else script.nodes.processes, parts=parts)
+            conditions = conditions._replace(processes=() if pieces.joined > 1 else script.nodes.processes)
         averager.set_conditions(conditions)
 
     set_conditions(start)
@@ -219,8 +217,7 @@ async def streaming_sgd(
         if script is not None:  # which may end after any step, and has its own learning rates
             script.offer_average(partial(average_now, step), is_mean=True)
             boost = averager.decision.boost if adaptive_rate else script.boost  # `auto` may have set a fixed one
-            gain = averager.decision.gain if adaptive_rate else None
-            script.set_factors(boost, averager.decision.stretch, adapts_rate=adaptive_rate, gain=gain)
+            script.set_factors(boost, averager.decision.stretch, adapts_rate=adaptive_rate)
             script.laggards.is_behind = averager.is_behind if script.laggards.followers else bool
 
         balancer.begin_step()

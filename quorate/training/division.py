@@ -35,15 +35,6 @@ class Pieces(NamedTuple):
         needed = ceil(self.total / (parts * self.joined) - _ROUNDING)
         return min(self.most, max(self.fewest, needed))
 
-    def count_parts(self, own: int) -> float:
-        """Return the parts if each process computes a number of pieces."""
-        return max(1.0, self.total / (own * self.joined))
-
-    def list_parts(self, workers: float) -> list[float]:
-        """Return the possible divisions among some workers, the least divided first."""
-        found = {self.count_parts(self.count_own(parts)) for parts in range(1, max(1, int(workers)) + 1)}
-        return sorted(found)
-
     def find_time_share(self, parts: float) -> float:
         """Return the time of a worker's part, relative to that of the whole step."""
         return self.fixed_share + (1 - self.fixed_share) * self.count_own(parts) / self.total
@@ -63,8 +54,8 @@ class Pieces(NamedTuple):
 class Division:
     """What a script's loop and its program tell each other. All optimizers of a script have the same object."""
 
-    setting: int | bool = False
-    """The user's number of parts; True if the program chooses it, and False if steps stay whole."""
+    setting: bool = False
+    """Whether the user allows a division."""
     may_cut: bool = False
     """Whether a batch may be cut into its rows."""
     is_given: bool = False
@@ -88,7 +79,7 @@ class Division:
 
     # The program sets these:
     parts: float = 0.0
-    """Those of the next steps; 0 until it has chosen, while the steps are divided as far as possible."""
+    """Those of the next steps, which are 1 in a stream; 0 until it has chosen, while they are divided exactly."""
     is_exact: bool = False
     """Whether the processes together compute exactly one machine's batch, and average their gradients."""
     seat: tuple[int, int] | None = None
@@ -99,7 +90,7 @@ class Division:
     @property
     def is_allowed(self) -> bool:
         """Whether a step may be, or is, divided."""
-        return bool(self.setting) or self.is_given
+        return self.setting or self.is_given
 
     @property
     def may_have_pieces(self) -> bool:

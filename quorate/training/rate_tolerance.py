@@ -19,7 +19,6 @@ class Tolerance(NamedTuple):
         has_fixed_length: Whether its steps are equally long for all gradients, so that they show no instability.
         undoes_merges: Whether it keeps its own copy of the weights, with which its next step overwrites an average.
         warms_up: Whether its steps grow by themselves, so that their growth shows no instability.
-        normalises: Whether a trial has shown that it divides by the size of the gradients.
     """
 
     adaptive_rate: bool = False
@@ -27,7 +26,6 @@ class Tolerance(NamedTuple):
     has_fixed_length: bool = False
     undoes_merges: bool = False
     warms_up: bool = False
-    normalises: bool = False
 
 
 def _is_muon(optimizer: torch.optim.Optimizer) -> bool:

@@ -59,12 +59,7 @@ class StepResponse(NamedTuple):
     @property
     def tolerance(self) -> Tolerance:
         """The settings of a stream with a clock, whose rule has its own lookahead."""
-        return Tolerance(
-            not self.obstacle,
-            has_fixed_length=self.has_fixed_length,
-            warms_up=self.warms_up,
-            normalises=self.normalises,
-        )
+        return Tolerance(not self.obstacle, has_fixed_length=self.has_fixed_length, warms_up=self.warms_up)
 
 
 def observe_steps(optimizer: Optimizer, behaviour: Behaviour) -> StepResponse:

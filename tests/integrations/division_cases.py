@@ -23,7 +23,6 @@ from quorate.integrations.lightning import QuorateStrategy
 from quorate.integrations.transformers import distribute
 from tests.integrations.launch import run_cases
 from tests.loops.work.accumulating_scripts import INPUTS, TARGETS
-from tests.loops.work.scripts import STREAM
 
 RANKS = 3
 ROWS = [{"inputs": inputs.float(), "labels": labels} for inputs, labels in zip(INPUTS[:90], TARGETS, strict=False)]
@@ -149,19 +148,6 @@ def case_unequal_shares_are_named_and_each_process_has_one_machines_loss(folder)
 def case_cut_batches_give_one_machines_model(folder):
     for name, fit in CUT.items():
         require_plain_model(name, fit(folder, {"cut_batches": True}))
-
-
-def case_a_stream_has_one_machines_counters_and_size_of_steps(folder):
-    start = get_weights(Tagger())
-    for name, fit in SCRIPTS.items():
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_: 1.0)
-            patch.setattr("quorate.programs.scaling.rule.count_small_steps", lambda *_: 1.0)
-            model = fit(folder, STREAM | {"divide": 2})
-        assert model.events == PLAIN[name].events, (name, model.events, PLAIN[name].events)
-        assert sum(model.rows) < 0.75 * sum(PLAIN[name].rows), name
-        ratio = (get_weights(model) - start).norm() / (get_weights(PLAIN[name]) - start).norm()
-        assert 0.7 < ratio < 1.3, (name, ratio)
 
 
 def case_a_divided_batch_is_asked_for_and_gives_one_machines_model(folder):

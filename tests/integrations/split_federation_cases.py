@@ -61,7 +61,6 @@ def case_trainers_divide_a_step_and_count_by_their_tokens(folder):
     moved = (plain - division_cases.get_weights(division_cases.Tagger())).norm()
     for weights, own_events, own_rows in results:
         assert torch.equal(weights, results[0][0])
-        print("DIST", (weights - plain).norm() / moved)
         assert (weights - plain).norm() < 0.15 * moved
         assert own_events == events
         assert own_rows < 0.6 * rows

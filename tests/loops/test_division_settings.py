@@ -18,8 +18,7 @@ def read(program, federation, **settings):
     ("program", "settings", "expected"),
     [
         ("auto", {}, (True, False, False)),
-        ("auto", {"divide": 4}, (4, False, False)),
-        ("auto", {"divide": 1}, (False, False, False)),
+        ("auto", {"divide": False}, (False, False, False)),
         ("auto", {"max_gain": 1}, (False, False, False)),
         ("auto", {"samples": 10}, (False, False, False)),
         ("auto", {"already_divided": True}, (False, False, True)),
@@ -37,13 +36,13 @@ def test_only_auto_divides_by_default(program, settings, expected, federation):
 @pytest.mark.parametrize(
     ("program", "settings", "message"),
     [
-        ("auto", {"divide": 0}, "a number of parts"),
-        ("auto", {"divide": "4"}, "a number of parts"),
+        ("auto", {"divide": 4}, "among all workers or not at all"),
+        ("auto", {"divide": "4"}, "True or False"),
         ("auto", {"cut_batches": 2}, "True or False"),
         ("auto", {"divide": True, "samples": 10}, "the same data"),
         ("auto", {"divide": False, "cut_batches": True}, "forbids"),
-        ("auto", {"divide": 2, "already_divided": True}, "nothing is left"),
-        ("synchronous_sgd", {"divide": 2}, "among all workers"),
+        ("auto", {"divide": True, "already_divided": True}, "nothing is left"),
+        ("streaming_sgd", {"divide": True, "adaptive_rate": True}, 'use "auto"'),
         ("diloco", {"divide": True, "period": 8}, "can't make up for"),
     ],
 )

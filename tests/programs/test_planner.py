@@ -74,13 +74,7 @@ def test_a_step_takes_as_long_as_its_slowest_stage(link, limits, overlap, second
     workers = WORKERS._replace(step_seconds=2.0, is_adaptive=False)
     rounds = Rounds(4, 3, overlap, lookahead=1.0, adaptive_rate=True)
     cost = seconds * count_streamed_steps(rounds, link.is_coarse, workers, limits)
-    assert forecast_rounds(4, 3, link, workers, limits) == (
-        rounds,
-        link,
-        pytest.approx(seconds),
-        pytest.approx(cost),
-        1,
-    )
+    assert forecast_rounds(4, 3, link, workers, limits) == (rounds, link, pytest.approx(seconds), pytest.approx(cost))
 
 
 @pytest.mark.parametrize(

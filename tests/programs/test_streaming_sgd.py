@@ -297,7 +297,7 @@ class Script(SimpleNamespace):
     def __init__(self, **attributes):
         super().__init__(**{"stream": Stream(), "laggards": Laggards(), "nodes": Nodes(), "data": Data()} | attributes)
 
-    def set_factors(self, boost, stretch, adapts_rate, gain):
+    def set_factors(self, boost, stretch, adapts_rate):
         self.factors = (boost, stretch, adapts_rate)
 
     def offer_average(self, average, is_mean):

@@ -23,6 +23,7 @@ from quorate.core.trees import Tree, leaf
 from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.named_buckets import bucket_layout
+from quorate.loops.bits_setting import read_bits
 from quorate.loops.federation.naming import Naming
 from quorate.loops.federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers, is_adam
 from quorate.loops.federation.trust_settings import EXAMPLES, FEWEST_SUMMED, choose_trust_defaults, require_valid_trust
@@ -114,6 +115,7 @@ class Settings(BaseModel):
         if program == "diloco" and not values.pop("finish_rounds", True):
             raise RecipeError("a server always finishes its rounds", "leave out `finish_rounds`")
         own_data = read_own_data(values.pop("samples", None), values.get("weighting", "samples")) is not None
+        read_bits(values.get("bits"), averages=program == "synchronous_sgd")
         if codec is not None:
             values["codec"] = codec
         if (privacy := read_privacy(values.pop("privacy", None))) is not None:
@@ -267,11 +269,8 @@ class Settings(BaseModel):
         count_needed_updates(aggregator)
 
     def _require_valid_bits(self) -> None:
-        if self.bits is None:
-            return
-        if not self.always_shares:
-            raise RecipeError(f'"{self.program}" has no setting `bits`', 'leave it out, or use "synchronous_sgd"')
-        if self.own_data or self.secure_aggregation:
+        read_bits(self.bits, self.always_shares)
+        if self.bits is not None and (self.own_data or self.secure_aggregation):
             other = "samples" if self.own_data else "secure_aggregation"
             raise RecipeError(f"with `{other}`, gradients have a code of their own", "leave out `bits`")
 

@@ -17,7 +17,6 @@ FEWEST_SUMMED = 3
 _UNMASKING_HOLDERS = 3  # who can read each term if they collude with the server
 EXAMPLES = {
     "max_gain": "a number of steps, at least 1, as in max_gain=2",
-    "bits": "one of 1, 2, 4, 8 and 32, as in bits=2",
     "secure_aggregation": "secure_aggregation=True",
     "members": "a list of all workers' keys, as `quorate federation key INVITATION` prints them",
     "audits": "the probability that an update is checked, as in audits=0.2",

@@ -90,7 +90,7 @@ class StepShape:
 
     def observe(self) -> None:
         """Make the next steps whole, and judge them anew."""
-        self._division.is_observing = bool(self._division.setting) and not self._division.is_given
+        self._division.is_observing = self._division.setting and not self._division.is_given
         self._division.divided_steps = 0
         self._watched = 0
         self.cadence = None
@@ -213,13 +213,7 @@ class StepShape:
         self._division.pieces = Pieces() if pieces is None else self._limit(pieces)
 
     def _limit(self, pieces: Pieces) -> Pieces:
-        """Return the pieces with the limits that the nodes and the user set."""
-        division = self._division
-        total = pieces.total
-        fewest = pieces.fewest
-        if division.setting is not True:
-            parts = min(division.setting, self._processes or division.setting)
-            fewest = max(fewest, ceil(total / parts))
-        joined = division.node_size if fewest * division.node_size <= total else 1
-        most = int(total / joined) if division.setting is True else fewest
-        return pieces._replace(fewest=fewest, most=most, joined=joined)
+        """Return the pieces with the limits that the nodes set."""
+        size = self._division.node_size
+        joined = size if pieces.fewest * size <= pieces.total else 1
+        return pieces._replace(most=ceil(pieces.total / joined), joined=joined)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import product
 from math import ceil, inf
 from typing import NamedTuple
 
-from quorate.programs.scaling.constants import FRESH_AGE, LEAST_GAIN, LONGEST_SKEWED_CYCLE
+from quorate.programs.scaling.constants import FRESH_AGE, LONGEST_SKEWED_CYCLE
 from quorate.programs.scaling.rounds import Rounds
-from quorate.programs.scaling.rule import count_small_steps, find_ageing, find_drift_age, find_gain, find_risk
+from quorate.programs.scaling.rule import find_ageing, find_drift_age, find_gain, find_risk
 from quorate.training.division import Pieces
 
 LOOP_STEPS = 1000
@@ -94,7 +93,6 @@ class Workers(NamedTuple):
         processes: Those of a typical one that take steps of their own.
         pieces: Those of their script's step.
         parts: The division of that step for which `step_seconds` holds; 0 for the whole step on one process.
-        most_parts: The user's limit of a division that is not exact.
     """
 
     size: int
@@ -107,7 +105,6 @@ class Workers(NamedTuple):
     processes: float = 1
     pieces: Pieces = Pieces()
     parts: float = 0.0
-    most_parts: float = inf
 
     @property
     def whole_seconds(self) -> float:
@@ -117,11 +114,6 @@ class Workers(NamedTuple):
     def divide(self, parts: float) -> Workers:
         """Return the workers if each computes a part of the step."""
         return self._replace(step_seconds=self.whole_seconds * self.pieces.find_time_share(parts), parts=parts)
-
-    def list_divisions(self) -> list[Workers]:
-        """Return them with each division that a stream can have; it needs a measured rate to make up for one."""
-        most = min(self.size * self.processes, self.most_parts) if self.adaptive_rate else 1
-        return [self.divide(parts) for parts in self.pieces.list_parts(most)]
 
     @property
     def all_processes(self) -> int:
@@ -183,28 +175,15 @@ class Forecast(NamedTuple):
     link: Link
     seconds: float
     cost: float
-    parts: float = 1.0
 
 
 def plan_rounds(links: Sequence[Link], workers: Workers, limits: RoundLimits) -> Forecast | None:
-    """Return the division, the rounds and the codec that make the fastest progress; None if the limits allow none."""
+    """Return the rounds and the codec that make the fastest progress; None if the limits allow none."""
     forecasts = []
-    for divided, link in product(workers.list_divisions(), links):
-        own = limits._replace(longest_cycle=min(limits.longest_cycle, find_longest_cycle(divided, link.is_coarse)))
-        for fragments, interval in _list_candidates(link, divided, own):
-            forecasts.append(forecast_rounds(fragments, interval, link, divided, own))
+    for link in links:
+        for fragments, interval in _list_candidates(link, workers, limits):
+            forecasts.append(forecast_rounds(fragments, interval, link, workers, limits))
     return min(forecasts, key=lambda each: (each.cost, each.rounds.interval), default=None)
-
-
-def find_longest_cycle(workers: Workers, is_coarse: bool) -> float:
-    """Return the longest cycle with which a divided step is worth the one step that the clock counts for it."""
-    if workers.parts <= 1:
-        return inf
-    cycles = (*_CLOCK_FRAGMENTS[1:], *(each for each in _INTERVALS if each > _CLOCK_FRAGMENTS[-1]))
-    allowed = [each for each in cycles if forecast_gain(workers, Rounds(each).age, is_coarse) >= LEAST_GAIN]
-    if allowed:
-        return max(allowed)
-    return cycles[0] if workers.pieces.fewest == workers.pieces.most else 0  # the user's division needs some plan
 
 
 def _list_candidates(link: Link, workers: Workers, limits: RoundLimits) -> Iterator[tuple[int, int]]:
@@ -244,7 +223,7 @@ def forecast_rounds(fragments: int, interval: int, link: Link, workers: Workers,
     seconds = max(busy, RESERVE * link.bottleneck / cycle, RESERVE * (delay + link.waiting) / due)
     seconds = max(seconds, RESERVE * link.serial * delay / interval)
     cost = seconds * count_streamed_steps(rounds, link.is_coarse, workers, limits)
-    return Forecast(rounds, link, seconds, cost, workers.parts or 1.0)
+    return Forecast(rounds, link, seconds, cost)
 
 
 def count_stale_steps(age: float, workers: Workers) -> float:
@@ -271,14 +250,12 @@ def forecast_boost(workers: float, age: float, is_coarse: bool = False) -> float
 
 
 def forecast_gain(workers: Workers, age: float, is_coarse: bool = False) -> float:
-    """Return that of a step which may be divided. It is a micro-batch that has the usual correlation."""
+    """Return that of a step which may have several micro-batches, each of which has the usual correlation."""
     age = find_drift_age(age * _COARSE_AGE if is_coarse else age, workers.processes)
-    parts = workers.parts or 1.0
-    batches = workers.pieces.micro_batches / parts
+    batches = workers.pieces.micro_batches
     fresh = batches * _USUAL_CORRELATION / (1 + (batches - 1) * _USUAL_CORRELATION)
     risk = find_risk(fresh * find_ageing(age), age, _USUAL_STEP)
-    worth = workers.size * workers.processes
-    return min(find_gain(risk, worth) / count_small_steps(fresh, parts), worth / parts)
+    return find_gain(risk, workers.size * workers.processes)
 
 
 def count_exact_steps(workers: Workers) -> float:

@@ -29,17 +29,6 @@ changes have a kth of the noise, so the correlation C that is measured between n
 between processes. Its model also drifts k times more slowly, so the risk has the age 2 + (a - 2) / k. However slow the
 link is, the gain thus hardly falls below that of one such node.
 
-The workers may divide a step into k parts, so that each has a kth of the batch. The equations above then describe a
-script with that small batch, and give its gain g'. A step's progress is proportional to the share of its gradient that
-is no noise. So one step with the whole batch is worth q small ones, and the small script's rate is lower:
-
-    small steps   q = 1 / (f + (1 - f) / k), with the correlation of fresh changes f = c / (a / 2)^0.4
-    gain          g = min(g' / q, w / k), of which the clock counts at least 1
-    rate          g' / q times the script's; g' / sqrt(k) for an optimizer that divides by the size of the gradients
-
-Such an optimizer divides each entry by its own size, and most entries are noise even while the whole gradient is not.
-Its rate thus begins at 1 / sqrt(k) of the script's, which a rate near the limit of stability needs.
-
 Further modules add to that:
 
 - `optimizers`: a step that is g times as long is stable only if it averages many gradients, so an optimizer with

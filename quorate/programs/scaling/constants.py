@@ -10,8 +10,6 @@ FRESH_AGE = 2.0
 """The age of changes, in steps, on a fast link: two fragments, each merged after one step."""
 CORRELATION_GROWTH = 0.4
 """The power of their age by which the correlation of changes grows."""
-LEAST_GAIN = 0.9
-"""That of a divided step, which the clock counts as 1. A model that lacks a tenth of its steps is still as good."""
 LONGEST_SKEWED_CYCLE = 2
 """The longest cycle of workers with different data that can't share their gradients."""
 

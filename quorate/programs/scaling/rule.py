@@ -32,8 +32,6 @@ class Conditions(NamedTuple):
         largest: The transport's limit of the boost.
         max_gain: The user's limit, if any.
         processes: For each worker, the processes whose own steps it averages after each step; () if each has one.
-        parts: A worker's batch is that of one machine, divided by this number.
-        normalises: Whether the optimizer divides by the size of the gradients.
     """
 
     rounds: Rounds = Rounds(fragments=1)
@@ -46,8 +44,6 @@ class Conditions(NamedTuple):
     largest: float = constants.LARGEST_BOOST
     max_gain: float | None = None
     processes: tuple[float, ...] = ()
-    parts: float = 1.0
-    normalises: bool = False
 
     @property
     def mean_processes(self) -> float:
@@ -87,12 +83,11 @@ class Decision(NamedTuple):
     """The factors of the next step.
 
     Args:
-        boost: That of the learning rate with which the common model moves.
+        boost: That of the learning rate with which the common model moves, and so the steps that a step is worth.
         stretch: The further one of local steps, by which the mean change is divided.
         worth: The number of fast workers that all together stand for; 0 without a clock.
         risk: The inverse of the gain that any number of workers could reach.
         has_exploded: Whether the rate has had to be halved at any time.
-        gain: The steps of one machine that the step is worth; `boost`, unless it is divided.
     """
 
     boost: float = 1.0
@@ -100,7 +95,6 @@ class Decision(NamedTuple):
     worth: float = 0.0
     risk: float = 1.0
     has_exploded: bool = False
-    gain: float = 1.0
 
     def trust(self, lag: float) -> float:
         """Return the weight of a late change, relative to that of a fresh one."""
@@ -128,11 +122,6 @@ def find_ageing(age: float) -> float:
     return float(max(1.0, age / constants.FRESH_AGE) ** constants.CORRELATION_GROWTH)
 
 
-def count_small_steps(correlation: float, parts: float) -> float:
-    """Return the steps with a part of the batch that are worth one with the whole, given the fresh correlation."""
-    return 1.0 if parts == 1 else 1 / (correlation + (1 - correlation) / parts)
-
-
 def decide(state: State, conditions: Conditions) -> Decision:
     """Return the factors of the next step."""
     fitted = constants.FITTED
@@ -143,24 +132,17 @@ def decide(state: State, conditions: Conditions) -> Decision:
         age = find_drift_age(rounds.age, conditions.mean_processes)
         risk = find_risk(counted * state.correlation, age, conditions.steps)
         worth = sum(conditions.list_worths(risk))
-        small_gain = min(find_gain(risk, worth), conditions.limit)
-        small_steps = count_small_steps(counted * state.correlation / find_ageing(age), conditions.parts)
-        lowering = sqrt(conditions.parts) if conditions.normalises else small_steps
-        boost = min(small_gain / lowering, largest)
-        gain = boost * lowering / small_steps
-        if conditions.parts > 1:  # the workers together must see one machine's samples
-            gain = min(gain, worth / conditions.parts)
+        boost = min(find_gain(risk, worth), largest)
         ahead = max(rounds.lookahead, fitted.lookahead) * (1 - fitted.momentum**conditions.steps)
-        stretch = 1 + ahead / (rounds.age * max(1.0, boost * lowering))
+        stretch = 1 + ahead / (rounds.age * max(1.0, boost))
     else:
         risk = 1.0
         worth = 0.0
         boost = without_clock.find_boost(state.agreement, conditions.has_fixed_length)
         boost = min(max(1.0, boost), largest)
-        gain = boost
         stretch = without_clock.find_stretch(boost, rounds)
     stretch = min(stretch, state.ceiling.factor / boost)
-    return Decision(boost, stretch, worth, risk, state.ceiling.held_until > 0, gain)
+    return Decision(boost, stretch, worth, risk, state.ceiling.held_until > 0)
 
 
 def decide_for_gradients(state: State, conditions: Conditions, normalises: bool) -> tuple[float, float]:

@@ -91,7 +91,7 @@ def accumulate(number, rank, size, **settings):
     habits = accumulating.Habits(loss="tokens", count=8, length=96, optimizer="AdamW")
     run = accumulating.Run(habits.optimizer)
     gradients = []
-    run.optimizer.register_step_post_hook(lambda *_: gradients.append(run.model.bias.grad.tolist()))
+    run.optimizer.register_step_post_hook(lambda *_: gradients.append(str(run.model.bias.grad)))
     distribute = partial(quorate.distributed, program="auto", workers=2, steps=36, **settings)
     return vars(accumulating.run_text(habits.write(), distribute, run)), gradients
 

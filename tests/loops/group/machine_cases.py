@@ -26,7 +26,6 @@ from tests.integrations.launch import run_cases
 from tests.loops.transports import gather, join, on_slow_link
 from tests.loops.work import accumulating_scripts as accumulating
 from tests.loops.work.division_cases import set_link
-from tests.loops.work.scripts import STREAM
 from tests.programs.plain_streaming import train_plainly
 
 LAYOUTS = ([[0, 1], [2, 3]], [[0, 2, 3], [1]], [[0], [1, 2], [3]])
@@ -208,7 +207,7 @@ def case_the_clock_counts_all_processes_and_resumes_on_other_nodes(folder):
 
 
 def case_a_node_divides_a_step_first_and_averages_its_gradients(folder):
-    """Its processes then get the gradient of the node's micro-batches, and keep one model and one optimizer."""
+    """The link is so slow that the nodes stream. Each one's processes get its gradient, and keep one model."""
     rank = place_on(LAYOUTS[0])
     for loss in ("mean", "tokens"):
         run = accumulating.Run()
@@ -219,14 +218,18 @@ def case_a_node_divides_a_step_first_and_averages_its_gradients(folder):
 
         def distribute(*arguments, run=run):
             run.optimizer.register_step_post_hook(note_step)
-            return quorate.distributed(*arguments, **STREAM, divide=4)
+            return quorate.distributed(*arguments, "auto")
 
-        accumulating.run_text(accumulating.Habits(loss=loss).write(), distribute, run)
-        for first, second, third, _ in list(zip(*gather(steps), strict=True))[1:]:
+        with pytest.MonkeyPatch.context() as patch:
+            set_link(patch, 0.5)
+            accumulating.run_text(accumulating.Habits(loss=loss).write(), distribute, run)
+        streamed = list(zip(*gather(steps), strict=True))[6:]
+        assert streamed
+        for first, second, third, _ in streamed:
             assert first[0] != second[0]
             assert first[1:] == second[1:]
             assert first[1] != third[1]
-        assert len(run.batches) < 96 / 3, rank
+        assert len(run.batches) < 0.6 * 96, rank
 
 
 def case_nodes_on_a_fast_link_get_one_machines_model(folder):

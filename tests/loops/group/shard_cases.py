@@ -184,14 +184,13 @@ def accumulate(script, split, is_inner):
 def case_sharded_nodes_divide_the_steps_of_one_node(folder):
     for is_inner in (False, True):
         expected, passes = accumulate(Script(), iter, is_inner)
-        for settings in ({"program": "auto"}, STREAM | {"divide": 2}):
-            script = Script()
-            with pytest.MonkeyPatch.context() as patch:
-                set_link(patch, 1e6)
-                with quorate.distributed(script.model, script.optimizer, **settings):
-                    _, own = accumulate(script, quorate.split_work, is_inner)
-            assert own < 0.8 * passes
-            assert script.validate() == pytest.approx(expected, rel=0.05 if "divide" in settings else 1e-5)
+        script = Script()
+        with pytest.MonkeyPatch.context() as patch:
+            set_link(patch, 1e6)
+            with quorate.distributed(script.model, script.optimizer, "auto"):
+                _, own = accumulate(script, quorate.split_work, is_inner)
+        assert own < 0.8 * passes
+        assert script.validate() == pytest.approx(expected, rel=1e-5)
 
 
 def case_averaged_gradients_of_shards_have_one_clock(folder):

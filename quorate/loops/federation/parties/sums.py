@@ -209,7 +209,9 @@ class ServerSums:
         def make_packets(worker: PartyWorker) -> Iterator[Packet]:
             common = {"name": name, "roll": worker.roll, "parties": self._parties, "parts": len(parts)}
             common |= {"is_fault": is_fault, "is_scaled": is_scaled, **self.report()}
-            common |= {"is_exact": spacing is None, "noise": noise, "step_seconds": worker.last_step_seconds}
+            common |= {"is_exact": spacing is None, "noise": noise}
+            if common.get("divides"):  # the time of a party with its own data might tell of its batch
+                common["step_seconds"] = worker.last_step_seconds
             for part, (exact, rounded) in enumerate(parts):
                 entries = 0 if rounded is None else len(rounded)
                 common["coded"] = None if code is None else code.describe(part)

@@ -151,7 +151,7 @@ class RunRates:
         """Divide the next steps as the server says. Processes that divide a step average their gradients."""
         run = self._run
         division = self._script.division
-        division.is_exact = (run.settings.always_shares or run.state.pace.divides) and bool(division.setting)
+        division.is_exact = (run.settings.always_shares or run.state.pace.divides) and division.setting
         division.parts = 1.0
         may_gain = run.state.pace.adaptive_rate or run.settings.program == "auto"
         if self._party.bears_gain and may_gain and not run.is_sharing and not division.joins_node:

@@ -225,8 +225,8 @@ def test_the_server_refuses_a_format_that_is_larger_than_the_model(world):
 @pytest.mark.parametrize(
     ("program", "settings", "message"),
     [
-        ("auto", {"bits": 2}, "has no setting `bits`"),
-        ("synchronous_sgd", {"bits": 3}, "one of 1, 2, 4, 8 and 32"),
+        ("auto", {"bits": 2}, "averaged in each step"),
+        ("synchronous_sgd", {"bits": 3}, "one of 1, 2, 4, 8, 32"),
         ("synchronous_sgd", {"bits": 2, "samples": 10}, "with `samples`"),
         ("synchronous_sgd", {"bits": 2, "secure_aggregation": True, "workers": 3}, "with `secure_aggregation`"),
     ],
