@@ -15,6 +15,7 @@ _summing = compile_kernel(fastmath={"reassoc", "contract"})
 _exact = compile_kernel()
 _ONE = np.float32(1)
 _ZERO = np.float32(0)
+_NEXT = np.uint64(1)
 _GATHER = np.uint64(0x0102_0408_1020_4080)  # see `bit_packing`
 _SPREAD = np.unpackbits(np.arange(256, dtype=np.uint8), bitorder="little").view(np.uint64)
 _TILE = 512  # columns whose axes stay in the first cache
@@ -196,14 +197,21 @@ def orthonormalize(rows: Array) -> tuple[Array, Array]:
 
 
 @_inline
-def _mix(block: Array, width: int) -> None:
-    """Multiply a block, whose rows have a width, by Hadamard's matrix."""
-    while width < len(block):
-        for start in range(0, len(block), 2 * width):
-            first, second = block[start : start + width], block[start + width : start + 2 * width]
-            for j in range(width):
-                first[j], second[j] = first[j] + second[j], first[j] - second[j]
-        width *= 2
+def _interleave(source: Array, out: Array) -> None:
+    """Write the sums and differences of both halves in turn. Five such stages multiply by Hadamard's matrix of 32."""
+    half = np.uint64(len(source) // 2)  # unsigned indices need no check of their sign
+    for j in range(half):
+        out[j + j] = source[j] + source[j + half]
+        out[j + j + _NEXT] = source[j] - source[j + half]
+
+
+@_inline
+def _separate(source: Array, out: Array) -> None:
+    """Undo `_interleave`, but for a factor of 2."""
+    half = np.uint64(len(source) // 2)
+    for j in range(half):
+        out[j] = source[j + j] + source[j + j + _NEXT]
+        out[j + half] = source[j + j] - source[j + j + _NEXT]
 
 
 @_inline
@@ -259,10 +267,15 @@ def _unpack(packed: Array, bits: int, codes: Array, words: Array) -> None:
 @_exact
 def rotate(blocks: Array, signs: Array) -> None:
     """Rotate blocks in place; `signs` has one for each entry of a block."""
-    for block in blocks:
+    first, second = np.empty_like(signs), np.empty_like(signs)
+    for i in range(len(blocks)):
+        block = blocks[i]
         for j in range(len(block)):
-            block[j] *= signs[j]
-        _mix(block, len(block) // 32)
+            first[j] = block[j] * signs[j]
+        for _ in range(2):
+            _interleave(first, second)
+            _interleave(second, first)
+        _interleave(first, block)
 
 
 @_exact
@@ -341,17 +354,19 @@ def average(records: Array, bits: int, middle: float, out: Array) -> None:
     for i in range(len(out)):
         block = out[i]
         block[:] = 0
-        for term in records:
-            scale = _read_scale(term[i]) / np.float32(len(records))
+        for term in range(len(records)):
+            record = records[term, i]
+            scale = _read_scale(record) / np.float32(len(records))
             if scale:
-                _unpack(term[i][2:], bits, codes, words)
+                _unpack(record[2:], bits, codes, words)
                 for j in range(len(block)):
                     block[j] += (np.float32(codes[j]) - np.float32(middle)) * scale
 
 
 @_exact
 def decode_and_rotate_back(records: Array, bits: int, middle: float, signs: Array, out: Array) -> None:
-    """See the method of `Normal`."""
+    """See `Normal.decode`."""
+    first, second = np.empty_like(signs), np.empty_like(signs)
     codes = np.empty(out.shape[1], np.uint8)
     words = codes.view(np.uint64)
     for i in range(len(out)):
@@ -359,7 +374,10 @@ def decode_and_rotate_back(records: Array, bits: int, middle: float, signs: Arra
         scale = _read_scale(records[i]) / np.float32(32)
         _unpack(records[i][2:], bits, codes, words)
         for j in range(len(block)):
-            block[j] = np.float32(codes[j]) - np.float32(middle)
-        _mix(block, len(block) // 32)
+            first[j] = np.float32(codes[j]) - np.float32(middle)
+        for _ in range(2):
+            _separate(first, second)
+            _separate(second, first)
+        _separate(first, second)
         for j in range(len(block)):
-            block[j] *= signs[j] * scale
+            block[j] = second[j] * signs[j] * scale

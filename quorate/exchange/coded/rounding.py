@@ -59,18 +59,14 @@ def _make_signs(block: int, device: torch.device) -> Tensor:
     return torch.tensor(signs, dtype=torch.float32, device="cpu").to(device)
 
 
-def _mix(blocks: Tensor) -> Tensor:
-    groups = blocks.view(len(blocks), _MIXED, -1).mT
-    return (groups @ _make_hadamard(blocks.device)).mT.reshape(blocks.shape)
-
-
 def rotate(blocks: Tensor) -> Tensor:
     """Mix entries from all parts of each block, which is donated. They are then nearly normal, with one variance."""
     signs = _make_signs(blocks.shape[1], blocks.device)
     if loops := find_loops(blocks):
         loops.rotate(blocks.numpy(), signs.numpy())
         return blocks
-    return _mix(blocks.mul_(signs))
+    groups = blocks.mul_(signs).view(len(blocks), _MIXED, -1).mT
+    return (groups @ _make_hadamard(blocks.device)).reshape(blocks.shape)
 
 
 def _add_residual(blocks: Tensor, residual: Tensor) -> Tensor:
@@ -158,7 +154,8 @@ class Normal(NamedTuple):
             loops.decode_and_rotate_back(records.numpy(), self.bits, self._middle, signs.numpy(), blocks.numpy())
             return blocks
         scales, codes = _read_records(records, self.block, self.bits)
-        return _mix(codes.sub_(self._middle)).mul_(signs).mul_(scales.div_(_MIXED))
+        groups = codes.sub_(self._middle).view(len(codes), -1, _MIXED) @ _make_hadamard(records.device)
+        return groups.mT.reshape(codes.shape).mul_(signs).mul_(scales.div_(_MIXED))
 
 
 class Uniform(NamedTuple):
