@@ -23,6 +23,9 @@ BITS = (1, 2, 4, 8, EXACT)
 
 _BULK, _STRIPS, _PLAIN, _NUMBERS = range(4)  # the sections, in the order of `Parts`
 _WARM_UP, _WARM_UP_BITS = 4, 4  # the steps in which the axes are still unknown, and their least bits
+_COMPARED_EVERY = 16  # steps
+_CHECKSUMS = 61  # their number; the mean of their squares must be precise in float32
+_LEAST_VARIANCE = 0.002  # of unequal checksums, with up to 400 workers
 _THIN, _SMALL = 4, 1024  # the side and the entries up to which a matrix is coded like a vector
 _SPARSE = 0.25  # the share of used rows below which sending only those takes fewer bytes
 _BUCKETS = 8  # of a model that is neither small nor large
@@ -96,10 +99,11 @@ class Bucket:
         self._large = [each for each in pieces if each.is_matrix and bits <= _WARM_UP_BITS]
         self._plain = [each for each in pieces if each not in self._large]
         self._matrices: list[Matrix] = []
+        self._first_step = 0  # of the matrices
         counts = [count_entries(len(each.rows), each.columns) for each in self._large]
         self._sizes = [[each[section] for each in counts] for section in range(len(Parts._fields))]
         self._sizes[_PLAIN] += [each.entries for each in self._plain]
-        self._sizes[_NUMBERS].append(numbers)
+        self._sizes[_NUMBERS] += [2 * bool(self._large), numbers]  # first a checksum, and its square
         # Tensors may have very different sizes, so no block has entries of two.
         blocks = [code.block for code in _choose_codes(bits, self._dtype)[:_NUMBERS]] + [1]
         pairs = zip(self._sizes, blocks, strict=True)
@@ -130,11 +134,22 @@ class Bucket:
 
     def _get_matrices(self) -> list[Matrix]:
         """Return the matrices; a bucket that only serves a forecast allocates none."""
-        if self.bits != EXACT and not self.steps:
-            load_for(sum(each.entries for each in self.pieces))
+        if self.bits != EXACT:
+            load_for(self._starts[_BULK][-1] + self._starts[_PLAIN][-1])
         if not self._matrices:
             self._matrices = [Matrix(len(each.rows), each.columns, self.device) for each in self._large]
         return self._matrices
+
+    @property
+    def _compares(self) -> bool:
+        return bool(self._large) and self.steps % _COMPARED_EVERY == _COMPARED_EVERY - 1
+
+    def _restart_if_apart(self, checksums: Tensor) -> None:
+        """Forget the matrices if the workers' differ, as after two processors have rounded a tie differently."""
+        mean, mean_square = checksums.tolist()
+        if mean_square - mean**2 > _LEAST_VARIANCE:
+            self._matrices = []
+            self._first_step = self.steps + 1
 
     def _view_parts(self, sections: Sequence[Tensor]) -> list[list[Tensor]]:
         """Return the flat views of all parts, by section."""
@@ -167,6 +182,9 @@ class Bucket:
                 matrix.split(
                     piece.select(gradient).detach().reshape(-1, piece.columns).to(parts[0]), weight, Parts(*parts)
                 )
+        if self._compares:
+            checksum = torch.stack([each.sum_state() for each in self._matrices]).sum() % _CHECKSUMS
+            views[_NUMBERS][-2].copy_(torch.stack([checksum, checksum.square()]))
         sources = []
         targets = []
         for piece, target in zip(self._plain, views[_PLAIN][len(self._large) :], strict=True):
@@ -190,7 +208,7 @@ class Bucket:
                 sections.append(code.decode(each) if count else each.new_empty(0, dtype=self._dtype))
             views = self._view_parts(sections)
             pairs = zip(self._get_matrices(), zip(*views, strict=False), strict=False)
-            means = [matrix.join(Parts(*parts), self.steps) for matrix, parts in pairs]
+            means = [matrix.join(Parts(*parts), self.steps - self._first_step) for matrix, parts in pairs]
             means += views[_PLAIN][len(self._large) :]
             sources = []
             targets = []
@@ -201,12 +219,14 @@ class Bucket:
                     sources.append(mean.view(targets[-1].shape))
             if targets:
                 copy_each(targets, sources)
+            if self._compares:
+                self._restart_if_apart(views[_NUMBERS][-2])
             self.steps += 1
             return views[_NUMBERS][-1]
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the state that is equal on all workers, without copies."""
-        state = {"steps": torch.tensor(self.steps, device="cpu")}
+        state = {"steps": torch.tensor(self.steps, device="cpu"), "first": torch.tensor(self._first_step, device="cpu")}
         for number, matrix in enumerate(self._get_matrices()):
             state |= {f"{number}.{name}": each for name, each in matrix.state_dict().items()}
         return state
@@ -214,6 +234,7 @@ class Bucket:
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Copy the tensors of a `state_dict`, and drop the residuals."""
         self.steps = int(state["steps"])
+        self._first_step = int(state["first"])
         self.residuals.clear()
         for number, matrix in enumerate(self._get_matrices()):
             matrix.load_state_dict({name: state[f"{number}.{name}"] for name in matrix.state_dict()})

@@ -13,8 +13,8 @@ each step would only add noise. The mean of the workers' parts gives the mean of
 X is the gradient, with its rows and columns divided by the square roots of their usual sizes. Adam needs errors in
 proportion to the size of an entry, and SGD needs equal errors; the square root suits both.
 
-Workers with different processors must decode the same bits. So each sum in `join` is formed in float64, whose rounding
-errors the result in float32 does not show. The axes and the scales follow those sums, and not that result.
+Workers with different processors must decode the same bits. Their axes follow what they have decoded, so the least
+difference would grow. Each sum is therefore formed in float64, and the state is rounded far more coarsely than that.
 
 Source: the axes follow the mean by subspace iteration with a warm start, as in Vogels, Karimireddy and Jaggi,
 "PowerSGD", NeurIPS 2019.
@@ -40,6 +40,7 @@ _LEAST_LENGTH = 1e-6  # of an axis in a sketch, whose lengths add up to at most 
 _NEWEST_AXES, _NEWEST_SIZES, _NEWEST_BULK = 0.15, 0.08, 0.2  # the weights of the newest mean in moving averages
 _LEAST_SIZE = 0.01  # of a row's or column's mean square, relative to that of the matrix
 _LARGEST_FACTOR = 0.95  # of the prediction; below 1, so that it forgets
+_AXIS_LEVELS = 1 << 14  # from 0 to 1, to which the entries of an axis are rounded
 _TINY = 1e-30
 
 
@@ -67,6 +68,10 @@ def _view_arrays(*tensors: Tensor) -> tuple[np.ndarray, ...]:
     return tuple(each.numpy() for each in tensors)
 
 
+def _round_coarsely(values: Tensor) -> Tensor:
+    return values.bfloat16().double()
+
+
 class _Side:
     """What the means have shown of the rows of a matrix, or of its columns. Each axis is a row of its tensors."""
 
@@ -80,15 +85,23 @@ class _Side:
     def derive(self) -> None:
         """Compute the axes and the scales from the moving averages."""
         if loops := find_loops(self.sketch):
-            self.exact_axes, self._lengths = map(torch.from_numpy, loops.orthonormalize(self.sketch.numpy()))
+            axes, lengths = map(torch.from_numpy, loops.orthonormalize(self.sketch.numpy()))
         else:
-            axes, triangle = torch.linalg.qr(self.sketch.T)
+            columns, triangle = torch.linalg.qr(self.sketch.T)
             # With fixed signs, residuals keep their meaning.
-            self.exact_axes = (axes * torch.where(triangle.diagonal() < 0, -1, 1)).T.contiguous()
-            self._lengths = triangle.diagonal().abs()
+            axes = (columns * torch.where(triangle.diagonal() < 0, -1, 1)).T.contiguous()
+            lengths = triangle.diagonal().abs()
+        self.exact_axes = axes.mul_(_AXIS_LEVELS).round_().div_(_AXIS_LEVELS)
         self.axes = self.exact_axes.float()
-        self.scale_squares = (self.squares / self.squares.mean().clamp_min_(_TINY)).add_(_LEAST_SIZE).sqrt_()
+        self._lengths = _round_coarsely(lengths)
+        self.squares = _round_coarsely(self.squares)
+        relative = self.squares / self.squares.mean().clamp_min_(_TINY)
+        self.scale_squares = _round_coarsely(relative.add_(_LEAST_SIZE).sqrt_())
         self.scales = self.scale_squares.sqrt().float()
+
+    def sum_state(self) -> Tensor:
+        """Return a whole number that changes with any entry of the axes and scales; its sums are exact."""
+        return (self.exact_axes.sum() + self.scale_squares.sum()) * _AXIS_LEVELS
 
     def follow(self, product: Tensor, squares: Tensor) -> None:
         """Move towards the axes (r, size) of a mean, and towards its squares (size,) on the other side's scale."""
@@ -180,6 +193,10 @@ class Matrix:
             column_squares = row_weights @ x
         self._left.follow(left, row_squares)
         self._right.follow(right, column_squares)
+
+    def sum_state(self) -> Tensor:
+        """Return a checksum of the state, in float64."""
+        return self._left.sum_state() + self._right.sum_state()
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the tensors of the state, without copies."""

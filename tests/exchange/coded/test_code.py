@@ -113,7 +113,7 @@ def test_both_forms_decode_the_same_bits_in_a_long_run(monkeypatch, bits):
 
     sender = make_bucket()
     sent = []
-    for step in range(100):
+    for step in range(300):
         (gradients,) = draw(1, shapes)
         gradients[0] = left @ torch.randn(2, 600) + gradients[0] * (step > 20)  # at first, most axes are arbitrary
         sent.append(messages.write(sender.format, sender.encode(gradients.__getitem__), 3))
@@ -123,9 +123,26 @@ def test_both_forms_decode_the_same_bits_in_a_long_run(monkeypatch, bits):
         use_loops(monkeypatch, is_compiled)
         bucket = make_bucket()
         results.append(torch.stack([decode(bucket, each) for each in sent]))
-    # A sum in float64 may lie so near the middle of two floats that its own rounding decides.
-    assert (results[0] != results[1]).float().mean() < 1e-4
-    torch.testing.assert_close(results[0], results[1])
+    assert torch.equal(*results)
+
+
+def test_workers_whose_axes_have_come_apart_decode_the_same_again():
+    buckets = [make_buckets(divide_model([(40, 60)]), 1, torch.empty(0))[0] for _ in range(3)]
+    owner = messages.Owner()
+    are_equal = []
+    for step in range(40):
+        if step == 20:
+            state = buckets[1].state_dict()
+            buckets[1].load_state_dict(state | {"0.rows.sketch": state["0.rows.sketch"].roll(1, 1)})
+        form = buckets[0].format
+        mean = owner.average(
+            form, [messages.write(form, each.encode(lambda _: torch.randn(40, 60)))[0] for each in buckets]
+        )
+        means = torch.empty(3, 40, 60)
+        for bucket, target in zip(buckets, means, strict=True):
+            bucket.decode(messages.read(form, [mean]), [target].__getitem__)
+        are_equal.append(torch.equal(means[0], means[1]))
+    assert are_equal == [not 20 <= step < 32 for step in range(40)]
 
 
 @pytest.mark.parametrize("value", [torch.inf, torch.nan, 1e30])

@@ -127,7 +127,9 @@ def test_a_compressed_stream_equals_a_plain_loop_with_feedback_both_ways(world, 
                 optimizer.step()
         return model.weight.detach()[0]
 
-    monkeypatch.setattr(cpu_kernels, "_loops", cpu_kernels.import_loops("quorate.exchange.encoding.numba_loops") if kernels else None)
+    monkeypatch.setattr(
+        cpu_kernels, "_loops", cpu_kernels.import_loops("quorate.exchange.encoding.numba_loops") if kernels else None
+    )
     changes = tiny.randn(6, 2, 64)
     codec = {"name": "int8", "block": 16}
     own = {"steps": 6, "workers": 2, "fragments": 1, "overlap": 1}
