@@ -2,7 +2,7 @@
 
     torchrun --nproc-per-node 2 examples/ddp_hook.py
 
-Without the two marked lines this is plain PyTorch. Other codecs: "top_k", "gaussian_k", "int8", ... (`quorate list`).
+Without the two marked lines this is plain PyTorch. The hook also takes a codec's name, such as "power_sgd".
 """
 
 import sys
@@ -23,7 +23,7 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
 several = {"bucket_cap_mb": 0.001} if "several" in sys.argv else {}  # buckets, as a larger model has by default
 ddp = nn.parallel.DistributedDataParallel(model, **several)
-ddp.register_comm_hook(ddp, ddp_hook("power_sgd"))  # 2
+ddp.register_comm_hook(ddp, ddp_hook())  # 2
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 
 mine = torch.arange(rank, 1500, size)  # this worker's samples; the last 297 are the test set

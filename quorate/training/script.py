@@ -150,16 +150,13 @@ class Script(Protocol):
     def announce_exchange(self) -> Callable[..., None]:
         """Takes the exchange, its state and the step's context before the gradient that they will exchange."""
 
-    def set_factors(
-        self, boost: float, stretch: float = 1.0, *, adapts_rate: bool = False, gain: float | None = None
-    ) -> None:
+    def set_factors(self, boost: float, stretch: float = 1.0, *, adapts_rate: bool = False) -> None:
         """Multiply the learning rates of the next steps.
 
         Args:
             boost: A factor that leaves decoupled weight decay as it is.
             stretch: A factor of the whole step.
             adapts_rate: Whether the program measures the factors, which then may differ between workers.
-            gain: The steps of one machine that a step is worth; None if that is `boost`.
         """
 
     def offer_average(self, average: Callable[[], Coroutine[Any, Any, None]], is_mean: bool = False) -> None:

@@ -414,7 +414,7 @@ class OptimizerLoop:
         training = self.training
         if self.traits.equal_replicas or (record.has_synchronised and self.flat is self._view):
             record.last_averaged = record.begun
-        record.gain = max(1.0, training.factors.gain) if training.factors.adapts_rate else None
+        record.gain = max(1.0, training.factors.boost) if training.factors.adapts_rate else None
         if record.has_shared:  # all step at the mean of their rates
             self.equal.compare_weights(self._view, self.steps)
         else:

@@ -157,7 +157,6 @@ class Factors(NamedTuple):
     boost: float = 1.0
     stretch: float = 1.0
     adapts_rate: bool = False
-    gain: float = 1.0
 
 
 class Average(NamedTuple):
@@ -233,11 +232,9 @@ class LoopTraining:
         self.laggards.followers = {}
         self.set_factors(1.0)
 
-    def set_factors(
-        self, boost: float, stretch: float = 1.0, *, adapts_rate: bool = False, gain: float | None = None
-    ) -> None:
+    def set_factors(self, boost: float, stretch: float = 1.0, *, adapts_rate: bool = False) -> None:
         """Multiply the learning rates of the next steps."""
-        self.factors = Factors(boost, stretch, adapts_rate, boost if gain is None else gain)
+        self.factors = Factors(boost, stretch, adapts_rate)
 
     @property
     def boost(self) -> float:

@@ -120,10 +120,8 @@ class SimulatedScript:
     def _scheduled(self) -> float:
         return self._learning_rate(min(self.clock.time, self._steps - 1), 1)
 
-    def set_factors(
-        self, boost: float, stretch: float = 1.0, *, adapts_rate: bool = False, gain: float | None = None
-    ) -> None:
-        """Multiply the learning rates of the next steps, which are never divided, so that `gain` is `boost`."""
+    def set_factors(self, boost: float, stretch: float = 1.0, *, adapts_rate: bool = False) -> None:
+        """Multiply the learning rates of the next steps."""
         self.boost = boost
         self._stretch = stretch
         self._adapts_rate = adapts_rate

@@ -73,9 +73,9 @@ def test_one_machine_needs_the_own_time_and_a_median_step_for_each_skipped_one()
     run.train(1, delay=10)
     run.train(4)
     assert run.finish() == (  # 20 + 15 * 2 seconds
-        "finished: 5 steps did the work of 20 in 21 s. One process alone would need about 50 s. If the model is as"
-        " good, that is a speed-up of 2.38. If the model is worse, pass `max_gain=2.0` to `quorate.distributed`, which"
-        " limits the work of a step"
+        "finished: 5 steps did the work of 20 in 21 s. One process alone would need about 50 s. That is a speed-up"
+        " of 2.38 at most, since the work of a step is an estimate. If the model is worse, pass `max_gain=2.0` to"
+        " `quorate.distributed`, which limits the work of a step"
     )
     run.report.shares_cpu = True
     assert "2.38 at most, since that estimate comes from steps in which the workers shared" in run.finish()
@@ -141,14 +141,14 @@ def test_one_machine_is_advised_below_a_speed_up_of_a_tenth():
     run.link.seconds = 79
     assert "about as fast" not in run.finish()
     run.link.seconds = 81
-    assert "1.09. One process would be about as fast" in run.finish()
+    assert "an estimate. One process would be about as fast" in run.finish()
 
 
 def test_half_the_machines_are_advised_if_they_are_over_four_times_the_gain():
     run = Run(gain=3)
     run.train(2)
     assert "hardly help" not in run.finish(workers=12)
-    assert "2.00. More batches per step hardly help here, so 7 workers" in run.finish(workers=13)
+    assert "an estimate. More batches per step hardly help here, so 7 workers" in run.finish(workers=13)
 
 
 def test_a_short_run_of_many_workers_gets_a_caveat():
