@@ -206,7 +206,7 @@ def test_the_transports_of_loops_are_apart_and_nothing_shared_imports_them():
     shared = ("script", "source", "losses", "step", "work", "node", "parties", "columns", "privacy")
     assert {Path(file).parts[1] for file in parse_package() if Path(file).match("loops/*/__init__.py")} == {
         *shared,
-        *("group", "federation", "ddp"),
+        *("group", "federation", "ddp", "rehearsal"),
     }
     assert offenders("loops/federation/", (group,)) == []
     assert offenders("loops/group/", (federation,)) == []

@@ -7,7 +7,7 @@ import os
 import re
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial, wraps
 from numbers import Real
 from pathlib import Path
@@ -33,6 +33,7 @@ from quorate.loops.node.team import Team
 from quorate.loops.parties.metrics import pool_within
 from quorate.loops.parties.party import read_own_data
 from quorate.loops.protection_hints import suggest_protection
+from quorate.loops.rehearsal.recording import find_recording
 from quorate.loops.script.meshes import find_mesh, require_fully_sharded
 from quorate.loops.script.script_objects import ScriptObjects
 from quorate.loops.script.wrappers import unwrap_model, wrap_saving
@@ -205,13 +206,19 @@ def distributed(
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
     summary_path = find_summary_path(summary)
     objects = ScriptObjects(scheduler, sampler, scaler, accelerator)
+    rehearsal = find_recording(chosen)
     if federation is None and (not is_distributed() or _is_one_sharded_node(model, timeout)):
-        yield None
+        with nullcontext() if rehearsal is None else rehearsal.record_plain(model, optimizer):
+            yield None
         return
     knows_torchrun = federation is None and dist.is_initialized()
     with ExitStack() as stack:
         loop: Loop
         at_end = stack.enter_context(ExitStack())  # whose calls follow the end of the loop
+        if rehearsal is not None:
+            worker = at_end.enter_context(rehearsal.record_worker())
+            summary_path = rehearsal.summary_path
+            device = "cpu"  # NCCL would need a GPU for each process
         if federation is None:
             loop = stack.enter_context(_run_in_group(model, optimizer, chosen, device, timeout))
         else:
@@ -232,6 +239,8 @@ def distributed(
         stack.enter_context(pool_within(step.transport.party, step.script.has_own_model))
         work = Work(loop, step, objects, chosen.steps, knows_torchrun)
         stack.enter_context(work.open())
+        if rehearsal is not None:
+            stack.enter_context(worker.watch(work))
         if summary_path is not None and (not dist.is_initialized() or dist.get_rank() == 0):
             given = {"name": program, **settings} if isinstance(program, str) else None
             at_end.push(partial(_summarize, summary_path, work, chosen.plan if federation is None else given))

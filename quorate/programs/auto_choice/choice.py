@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from dataclasses import replace
 from math import ceil, inf
 from statistics import median
+from typing import Any
 
 from quorate.core.node import MAX_FULL_MESH
 from quorate.core.trees import branch, leaf
@@ -50,11 +52,18 @@ _COSTLY_CHECK, _CHECK_SHARE = 1.0, 0.01  # the seconds from which on checks get 
 _SHARED, _JUDGED = 13, 80  # steps between two looks at the verdict of shared gradients, and those that may bring one
 _AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
 
+STAND_IN: ContextVar[type[Chooser] | None] = ContextVar("chooser", default=None)
+"""The subclass that a rehearsal uses, which is told what `Chooser` would measure."""
+
 
 class Chooser(Policy):
     """Chooses the strategies of a script, or of a recipe that forecasts one."""
 
     _begins_again = False  # after a single step, whose time has said nothing
+
+    def __new__(cls, *_: Any) -> Chooser:
+        """Return an instance of `STAND_IN`, if that is set."""
+        return super().__new__(STAND_IN.get() or cls)
 
     async def check(self, before: Choice) -> Choice:
         """Begin with a few timed steps; later, adapt the limits to the drift, and choose the next strategy."""
@@ -142,7 +151,7 @@ class Chooser(Policy):
         has_alternative = self.undoes_merges or forecast_streams(training, self.exchange, timings)
         if self._can_afford_gradients(timings, computing=0.0) or not has_alternative:
             return choice
-        taken = await self.node.time_next_gradient()
+        taken = await self._time_next_gradient()
         computing = await self._find_least(self._estimate_usual_seconds(taken))
         if self._can_afford_gradients(timings, computing):
             return choice
@@ -161,6 +170,9 @@ class Chooser(Policy):
         rounds = Rounds(fragments=1, interval=_FIRST_PERIOD, adaptive_rate=self.optimizer._tolerance.adaptive_rate)
         way = Way.from_rounds(rounds, node.size)
         return replace(choice, way=replace(way, until=until), limits=_FIRST_LIMITS)
+
+    async def _time_next_gradient(self) -> float:
+        return await self.node.time_next_gradient()
 
     def _estimate_usual_seconds(self, taken: float) -> float:
         """Return the time of a step, given that of the present one; 0 if it is unknown.
@@ -302,7 +314,7 @@ class Chooser(Policy):
         if self._must_stream and self.training.script is not None and self.training.script.has_clock:
             forecaster.options = replace(forecaster.options, longest_cycle=max(cycle, period))
             period = 1  # `local_sgd` measures no gain
-        await forecaster.time_exchanges(self.node.worker, period, limits.compression, done, LOOP_STEPS)
+        await self._time_exchanges(forecaster, period, limits.compression)
         way = forecaster.best(period, limits.compression)
         forecaster.options = replace(options, longest_cycle=inf)
         way = self._add_reason(way, forecaster, limits, longest)
@@ -311,6 +323,9 @@ class Chooser(Policy):
         if on_time is not None:
             way = replace(way, reason=NO_GAIN, evidence=on_time.seconds / workers.whole_seconds)
         return await self._plan_crew(way, last, timings, workers, limits), forecaster.timings
+
+    async def _time_exchanges(self, forecaster: Forecaster, period: int, compression: int) -> None:
+        await forecaster.time_exchanges(self.node.worker, period, compression, self.node.done, LOOP_STEPS)
 
     def _plan_on_time(self, timings: Timings, workers: Workers) -> Way | None:
         """Return the best way to make one machine's steps together; None if the steps are not divided."""

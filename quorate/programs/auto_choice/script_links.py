@@ -50,6 +50,23 @@ async def measure_links(node: Node, training: Training, timings: Timings) -> Tim
     return timings
 
 
+def assume_links(timings: Timings, round_trip: float, per_byte: float) -> Timings:
+    """Return the result of `measure_links` for known links, given the seconds of a round trip and of a byte."""
+    return timings.with_links(*_convert_to_ring(round_trip, per_byte, len(timings.rates)))
+
+
+def forecast_measuring(size: int, round_trip: float, per_byte: float) -> float:
+    """Return the seconds that `measure_links` takes on such links; its all-reduces take about as long as its probe."""
+    seconds = 2 * _STEADY * round_trip  # of the short messages before the probe
+    length = _FIRST_PROBE
+    while True:
+        taken = round_trip + length * (size - 1) * per_byte
+        seconds += taken
+        if taken >= max(_LONG_PROBE, _STEADY * round_trip) or length >= 4 * _MOST_ENTRIES // size:
+            return seconds
+        length *= 4
+
+
 async def _are_links_distant(node: Node, training: Training) -> bool:
     if not 2 < node.size <= MAX_FULL_MESH:
         return False
