@@ -82,6 +82,7 @@ INSTEAD: dict[str, str | Callable[[re.Match[str], Session], None]] = {
     r"git clone (\S+)(?: (\S+))?": clone,
     r"torchrun .*--nnodes.* -m quorate run": "tests/runs/test_process_worker.py::test_torchrun_gives_the_same_bits",
     r"torchrun .*--nnodes.* -m quorate measure": "tests/cli/test_measure.py::test_ranks_of_torchrun_write_one_file",
+    r"quorate rehearse ": "tests/cli/test_rehearse.py::test_auto_chooses_for_the_given_link_and_not_for_loopback",
     r"quorate run .*--elastic": _ELASTIC,
     r"quorate join ": _ELASTIC,
     r"(torchrun .* -m )?quorate check --machines": "tests/cli/machine_check/test_check.py"
