@@ -78,7 +78,6 @@ def main() -> None:
     runs = AccumulatingRuns(rented_lab.require_lab(options.netlab, *accumulating_workloads.FILES), None, 1)
     root = str(Path(__file__).parents[2])
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH")]))
-    os.environ["PYTHONSAFEPATH"] = "1"  # this folder has modules with the names of others
     for workload in options.workload:
         compare(runs, workload, options)
 

@@ -31,6 +31,7 @@ from quorate.programs.common.status import format_seconds
 _HOST = "127.0.0.1"
 _POLL = 0.05  # seconds
 _LAST_LINES = 12  # of a failed process's output
+_START_AFRESH = "if the script resumes from the checkpoint of its first run, give it an option that starts it afresh"
 
 
 class Outcome(NamedTuple):
@@ -140,7 +141,13 @@ def _combine(recording: Recording, machines: int) -> Rehearsal:
     if not any(each.step_seconds for each in workers):
         raise QuorateError(
             f"the single process has made {plain.steps} steps, but the {machines} processes have made none",
-            "if the script resumes from the checkpoint of its first run, give it an option that starts it afresh",
+            _START_AFRESH,
+        )
+    if workers[0].loaded_steps != plain.loaded_steps:
+        raise QuorateError(
+            f"the single process began after step {plain.loaded_steps}, but the {machines} processes began after step"
+            f" {workers[0].loaded_steps}",
+            _START_AFRESH,
         )
     steps = list(map(max, zip_longest(*(each.step_seconds for each in workers), fillvalue=0.0)))
     seconds = sum(steps) + max(each.other_seconds for each in workers) + plain.other_seconds

@@ -40,6 +40,7 @@ EXAMPLES = {
     "compare": ["first_run local_sgd --target accuracy=0.95", "first_run local_sgd --seeds 5"],
     "sweep": ["local_sgd optimizer.lr=0.05,0.2 period.tau=4,16 --table sweep.csv"],
     "advise": ["first_run --cluster mixed"],
+    "rehearse": ["train.py --machines 8 --link 100Mbit/s --round-trip 20ms"],
     "measure": ["first_run --workers 2 --out ours.toml"],
     "data": ["table.csv", "chats.jsonl --model gpt"],
     "schema": ["--out recipe.schema.json"],

@@ -136,11 +136,12 @@ def test_a_script_that_does_not_accumulate_streams_and_makes_fewer_steps(rehears
         ("if os.environ.get('RANK') == '1': raise KeyError('a label')", {}, "rank 1 of the script has failed"),
         ("sys.exit(0)", {}, "has made no optimizer step within `quorate.distributed`"),
         ("if 'RANK' in os.environ: sys.exit(0)", {}, "has made 2 steps, but the 2 processes have made none"),
+        ("if 'RANK' in os.environ: model(x).sum().backward(); optimizer.step()", {}, "processes began after step 1"),
         ("", {"federation": "fleet.json"}, "a rehearsal can't tell the time of a loop with `federation=`"),
     ],
 )
 def test_a_failure_is_passed_on_with_its_cause(monkeypatch, capsys, script, start, settings, cause):
-    script.write_text(SCRIPT.replace("torch.manual_seed(0)", start))
+    script.write_text(SCRIPT.replace("losses = []", f"losses = []\n{start}"))
     words = ("rehearse", script, "--machines", 2, "--link", "1Gbit/s", "--", 1, 2, json.dumps(settings))
     assert call(monkeypatch, *words) == 1
     message = " ".join(capsys.readouterr().err.partition("error: ")[2].split())

@@ -15,6 +15,7 @@ from torch import Tensor
 from quorate.core.device_time import Mark, mark, seconds_between
 from quorate.loops.rehearsal.losses import StepLosses
 from quorate.loops.script.backward import watch_backward
+from quorate.loops.script.wrappers import _count_optimizer_steps
 
 _PAUSE = 3.0  # times the usual wait for a step's first gradient, from which on the script has done something else
 
@@ -27,6 +28,7 @@ class PlainRun(NamedTuple):
         step_seconds: The mean time of a step, without the warm-up, validations and saves.
         fixed_share: The share of that time which does not depend on the micro-batches.
         start_seconds: The processor's time before the first backward pass.
+        loaded_steps: Those that the optimizer had made before it, as in a checkpoint.
     """
 
     seconds: float
@@ -34,6 +36,7 @@ class PlainRun(NamedTuple):
     step_seconds: float
     fixed_share: float
     start_seconds: float
+    loaded_steps: int
     loss: float
 
     @property
@@ -69,6 +72,7 @@ class PlainRecorder:
         self._marks: list[list[Mark]] = [[mark(device)]]  # by step: its start, its backward passes' ends, and its end
         self._began = time.thread_time()
         self._start_seconds = 0.0
+        self._loaded_steps = 0
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -79,7 +83,9 @@ class PlainRecorder:
 
     @contextmanager
     def _follow_backward(self, losses: Sequence[Tensor], keeps_graph: bool) -> Iterator[None]:
-        self._start_seconds = self._start_seconds or time.thread_time() - self._began
+        if not self._start_seconds:
+            self._start_seconds = time.thread_time() - self._began
+            self._loaded_steps = _count_optimizer_steps(self._optimizer)
         self._losses.add(len(self._marks) - 1, losses)
         yield
         self._marks[-1].append(mark(self._device))
@@ -96,4 +102,4 @@ class PlainRecorder:
         steps = [[seconds_between(*pair) for pair in pairwise(each)] for each in self._marks[:-1]]
         step_seconds, fixed_share = find_step_seconds(steps) if steps else (0.0, 0.0)
         loss = self._losses.average_last(len(steps))
-        return PlainRun(seconds, len(steps), step_seconds, fixed_share, self._start_seconds, loss)
+        return PlainRun(seconds, len(steps), step_seconds, fixed_share, self._start_seconds, self._loaded_steps, loss)

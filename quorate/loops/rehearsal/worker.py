@@ -19,6 +19,7 @@ from quorate.loops.rehearsal.link import Link, Traffic
 from quorate.loops.rehearsal.losses import StepLosses
 from quorate.loops.rehearsal.plain import PlainRun
 from quorate.loops.script.backward import watch_backward
+from quorate.loops.script.wrappers import _count_optimizer_steps
 from quorate.loops.work.work import Work
 from quorate.programs.auto_choice.on_time import _BACKWARD, forecast_exchange
 from quorate.programs.auto_choice.rehearsed import Given
@@ -31,10 +32,12 @@ class WorkerRun(NamedTuple):
     Args:
         step_seconds: Those of each step.
         other_seconds: Those of the start and the end, without `PlainRun.other_seconds`.
+        loaded_steps: As in a `PlainRun`.
     """
 
     step_seconds: list[float]
     other_seconds: float
+    loaded_steps: int
     loss: float
 
 
@@ -66,6 +69,7 @@ class WorkerRecorder:
         self.given = Given(link.timings, plain.step_seconds, plain.fixed_share)
         self._losses = StepLosses()
         self._steps: list[_Step] = []
+        self._loaded_steps = 0
         self._made = -1  # the clock's steps at the last backward pass
         self._passes: list[int] = []  # the backward passes of each step
         self._usual_bytes: dict[int, int] = {}  # of the coded gradients, by their bits
@@ -100,6 +104,7 @@ class WorkerRecorder:
             passes.report.may_gain = False
         if not self._steps:  # a processor's time does not depend on the other processes
             self._start_seconds += max(0.0, time.thread_time() - self._began - self._plain.start_seconds)
+            self._loaded_steps = _count_optimizer_steps(self._loops[0].optimizer)
         made = self._work.script.clock.made
         if made > self._made:
             self._made = made
@@ -118,7 +123,7 @@ class WorkerRecorder:
         """Return the run that has just ended; its last step includes the traffic of the end."""
         steps = self._steps
         if not steps:
-            return WorkerRun([], 0.0, self._losses.average_last(0))
+            return WorkerRun([], 0.0, 0, self._losses.average_last(0))
         ends = [*(each.sent for each in steps[1:]), self._read_traffic()]
         seconds = []
         backlog = 0.0  # the time that the link still needs for a stream's messages
@@ -137,7 +142,8 @@ class WorkerRecorder:
         start = self._start_seconds + self._link.forecast_traffic(steps[0].sent)
         has_updated = self._work.script.clock.made > self._made  # a short last group may have got no update
         made = len(steps) - (not has_updated)
-        return WorkerRun(seconds[:made], start + backlog + sum(seconds[made:]), self._losses.average_last(made))
+        other_seconds = start + backlog + sum(seconds[made:])
+        return WorkerRun(seconds[:made], other_seconds, self._loaded_steps, self._losses.average_last(made))
 
     def _forecast_coded(self, bits: int, traffic: Traffic, backward: float) -> float:
         """Return the time of coded gradients, by their real length, which differs at first and with sparse rows."""
