@@ -1,7 +1,7 @@
 """The passes of `rounding` and `matrices` as Numba kernels; those modules explain them, and nothing is checked here.
 
-The inner loops index contiguous arrays from 0, so that LLVM vectorises them. Only the functions of `_summing` may
-reorder or fuse their operations. All others round as PyTorch does.
+The inner loops index contiguous arrays from 0, so that LLVM vectorises them. Only `_dot` and the products of
+matrices, which SciPy's BLAS computes, may reorder or fuse their operations. All others round as PyTorch does.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _ZERO = np.float32(0)
 _NEXT = np.uint64(1)
 _GATHER = np.uint64(0x0102_0408_1020_4080)  # see `bit_packing`
 _SPREAD = np.unpackbits(np.arange(256, dtype=np.uint8), bitorder="little").view(np.uint64)
-_TILE = 512  # columns whose axes stay in the first cache
+_TILE = 96  # rows of a product that stay in the cache
 
 
 @_summing
@@ -27,54 +27,6 @@ def _dot(first: Array, second: Array) -> float:
     for i in range(len(first)):
         total += first[i] * second[i]
     return total  # type: ignore[no-any-return]
-
-
-@_summing
-def _multiply_rows(out: Array, rows: Array, x: Array) -> None:
-    """Write the product of each row (k, n) with x (n,)."""
-    whole = len(rows) // 4 * 4
-    for k in range(0, whole, 4):
-        a, b, c, d = rows[k], rows[k + 1], rows[k + 2], rows[k + 3]
-        of_a = of_b = of_c = of_d = x.dtype.type(0)
-        for i in range(len(x)):
-            of_a += a[i] * x[i]
-            of_b += b[i] * x[i]
-            of_c += c[i] * x[i]
-            of_d += d[i] * x[i]
-        out[k], out[k + 1], out[k + 2], out[k + 3] = of_a, of_b, of_c, of_d
-    for k in range(whole, len(rows)):
-        out[k] = _dot(rows[k], x)
-
-
-@_summing
-def _add_rows(out: Array, factors: Array, rows: Array) -> None:
-    """Add the rows (k, n) times their factors (k,) to a vector."""
-    whole = len(rows) // 4 * 4
-    for k in range(0, whole, 4):
-        a, b, c, d = rows[k], rows[k + 1], rows[k + 2], rows[k + 3]
-        of_a, of_b, of_c, of_d = factors[k], factors[k + 1], factors[k + 2], factors[k + 3]
-        for i in range(len(out)):
-            out[i] += of_a * a[i] + of_b * b[i] + of_c * c[i] + of_d * d[i]
-    for k in range(whole, len(rows)):
-        a, of_a = rows[k], factors[k]
-        for i in range(len(out)):
-            out[i] += of_a * a[i]
-
-
-@_summing
-def _add_to_rows(rows: Array, factors: Array, x: Array) -> None:
-    """Add a vector times each factor (k,) to the rows (k, n)."""
-    for k in range(len(rows)):
-        row, factor = rows[k], factors[k]
-        for i in range(len(x)):
-            row[i] += factor * x[i]
-
-
-@_exact
-def _add_product(out: Array, left: Array, right: Array) -> None:
-    """Add the product of two small matrices."""
-    for i in range(len(out)):
-        _add_rows(out[i], left[i], right)
 
 
 @_exact
@@ -86,30 +38,26 @@ def split(
     bulk, strips, flat_core, out_factor = parts
     rank, rows = u.shape
     x = bulk.reshape(gradient.shape)
-    z = strips[rank * rows :].reshape(v.shape)
     inverse = _ONE / column_scales
-    left = np.empty((rows, 2 * rank), np.float32)  # X V, and then U
-    left[:, rank:] = u.T
-    z[:] = 0
     for i in range(rows):
         source, row, factor = gradient[i], x[i], np.float32(weight) / row_scales[i]
         for j in range(len(row)):
             row[j] = source[j] * factor * inverse[j]
-        _multiply_rows(left[i], v, row)
-        _add_to_rows(z, left[i, rank:], row)
-    core = flat_core.reshape(rank, rank)
-    for k in range(rank):
-        _multiply_rows(core[k], v, z[k])
-    _add_product(z, -core, v)
-    y = strips[: rank * rows].reshape(u.shape)
-    y[:] = left[:, :rank].T
-    _add_product(y, -np.ascontiguousarray(core.T), u)
-    right = -np.concatenate((v, z))
+    y = np.dot(v, x.T, strips[: rank * rows].reshape(u.shape))
+    z = np.dot(u, x, strips[rank * rows :].reshape(v.shape))
+    core = np.dot(z, v.T, flat_core.reshape(rank, rank))
+    subtract(z.reshape(-1), 1.0, np.dot(core, v).reshape(-1))
+    left = np.ascontiguousarray(np.concatenate((y, u)).T)
+    right = np.concatenate((v, z))
+    subtract(y.reshape(-1), 1.0, np.dot(core.T, u).reshape(-1))
     product = square = 0.0
-    for i in range(rows):
-        _add_rows(x[i], left[i], right)
-        product += _dot(x[i], prediction[i])
-        square += _dot(prediction[i], prediction[i])
+    for start in range(0, rows, _TILE):
+        main = np.dot(left[start : start + _TILE], right)
+        for i in range(len(main)):
+            row, predicted = x[start + i], prediction[start + i]
+            subtract(row, 1.0, main[i])
+            product += _dot(row, predicted)
+            square += _dot(predicted, predicted)
     out_factor[0] = product / square if square else 0.0
 
 
@@ -128,57 +76,42 @@ def join(parts: tuple[Array, ...], sides: tuple[Array, ...], prediction: Array, 
     rank, rows = u.shape
     x = bulk.reshape(prediction.shape)
     y = strips[: rank * rows].astype(np.float64).reshape(u.shape)
-    _add_product(y, np.ascontiguousarray(core.astype(np.float64).reshape(rank, rank).T), u)
+    y += np.dot(core.astype(np.float64).reshape(rank, rank).T, u)
     left = np.ascontiguousarray(np.concatenate((y, u)).T)
     right = np.concatenate((v, strips[rank * rows :].astype(np.float64).reshape(v.shape)))
     weight = np.float32(newest)
-    for start in range(0, x.shape[1], _TILE):
-        stop = min(x.shape[1], start + _TILE)
-        tile = np.ascontiguousarray(right[:, start:stop])
-        scales = column_scales[start:stop]
-        total = np.empty(stop - start)
-        for i in range(rows):
-            row, predicted, scale = x[i][start:stop], prediction[i][start:stop], row_scales[i]
+    tile = np.empty((min(rows, _TILE), x.shape[1]))
+    for start in range(0, rows, _TILE):
+        stop = min(rows, start + _TILE)
+        totals = np.dot(left[start:stop], right, exact[start:stop] if len(exact) else tile[: stop - start])
+        for i in range(start, stop):
+            row, predicted, total, scale = x[i], prediction[i], totals[i - start], row_scales[i]
             for j in range(len(row)):
-                value = row[j] + predicted[j] * factor
-                predicted[j] += (value - predicted[j]) * weight
-                total[j] = value
-            _add_rows(total, left[i], tile)
+                row[j] += predicted[j] * factor
+                predicted[j] += (row[j] - predicted[j]) * weight
             for j in range(len(row)):
-                row[j] = np.float32(total[j]) * scale * scales[j]
-            if len(exact):
-                kept = exact[i][start:stop]
-                for j in range(len(kept)):
-                    kept[j] = total[j]
+                total[j] += row[j]
+                row[j] = np.float32(total[j]) * scale * column_scales[j]
 
 
 @_exact
 def measure(x: Array, u: Array, v: Array, row_weights: Array, column_weights: Array) -> tuple[Array, ...]:
     """Return U^T X X^T, V^T X^T X, and the weighted squares of rows and columns, all divided by the square of X."""
-    rank, rows = u.shape
-    of_rows = np.ascontiguousarray(u.T)
-    z = np.zeros(v.shape)
-    right = np.zeros(v.shape)
-    left = np.empty((rows, rank))
-    y = np.empty(rank)
     squares = np.empty(x.shape[1])
-    row_squares = np.empty(rows)
+    row_squares = np.empty(len(x))
     column_squares = np.zeros(x.shape[1])
     total = 0.0
-    for i in range(rows):
+    for i in range(len(x)):
         row, weight = x[i], row_weights[i]
-        _add_to_rows(z, of_rows[i], row)
-        _multiply_rows(y, v, row)
-        _add_to_rows(right, y, row)
         for j in range(len(row)):
             squares[j] = row[j] * row[j]
             column_squares[j] += weight * squares[j]
         row_squares[i] = _dot(squares, column_weights)
         total += _dot(row, row)
-    for i in range(rows):
-        _multiply_rows(left[i], z, x[i])
     factor = 1 / total if total else 0.0
-    return np.ascontiguousarray(left.T) * factor, right * factor, row_squares * factor, column_squares * factor
+    left = np.dot(np.dot(u, x), x.T)
+    right = np.dot(np.dot(v, x.T), x)
+    return left * factor, right * factor, row_squares * factor, column_squares * factor
 
 
 @_exact
@@ -186,13 +119,15 @@ def orthonormalize(rows: Array) -> tuple[Array, Array]:
     """Return the factor Q of rows by Gram and Schmidt, and the diagonal of R. A second pass removes the rounding."""
     axes = rows.copy()
     lengths = np.empty(len(rows))
-    products = np.empty(len(rows))
     for k in range(len(rows)):
-        for _ in range(2):
-            _multiply_rows(products, axes[:k], axes[k])
-            _add_rows(axes[k], -products, axes[:k])
-        lengths[k] = np.sqrt(_dot(axes[k], axes[k]))
-        axes[k] /= lengths[k]
+        axis = axes[k]
+        for earlier in range(2 * k):
+            other = axes[earlier % k]
+            product = _dot(other, axis)
+            for j in range(len(axis)):
+                axis[j] -= product * other[j]
+        lengths[k] = np.sqrt(_dot(axis, axis))
+        axis /= lengths[k]
     return axes, lengths
 
 
