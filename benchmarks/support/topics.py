@@ -60,6 +60,7 @@ TOPICS = (
             Section("finish_sooner", "How much sooner does an ordinary script end?"),
             Section("divided_steps", "How much sooner does a script that accumulates end?", first=("eight machines*",)),
             Section("coding_cost", "How long does coding a gradient take?"),
+            Section("rehearsal", "How near is a rehearsal's time to the real one?"),
             Section("panel", "Is the model as good with any optimizer?", first=("the panel", "* workloads, *")),
             Section("unequal_machines", "What do unequal or many machines gain?"),
             Section(
@@ -353,6 +354,7 @@ _TIMED = (
     *("slow_links.selection", "slow_links.collectives", "slow_links.second_machine", "slow_links.rented_machines"),
     *("slow_links.eight_machines", "slow_links.saving_cost", "simulator.fidelity", "simulator.simulator"),
     *("slow_links.finish_sooner", "slow_links.divided_steps", "slow_links.coding_cost", "slow_links.nodes"),
+    "slow_links.rehearsal",
     *("processes.churn", "processes.loop_cost", "large_models.gpu_steps", "federations.host_costs"),
     *("large_models.text_classifier", "large_models.plain_loop", "large_models.click_streams"),
     *("large_models.pipeline_speed", "large_models.language_machines --only speed"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
+import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -319,6 +320,7 @@ def _run_in_group(
 ) -> Iterator[DistributedLoop]:
     """Run a program on the processes of the script's process group."""
     found = _find_device(model)
+    began = time.monotonic()
     with ExitStack() as stack:
         node = stack.enter_context(join_processes(found, device or found.type, timeout))
         require_same(chosen.describe(), "call `quorate.distributed` with the same arguments on all workers", node=node)
@@ -329,6 +331,7 @@ def _run_in_group(
             settings |= {"samples": chosen.own.rows, "weighting": "samples" if chosen.own.counts_rows else "equal"}
         loop = DistributedLoop(model, optimizer, chosen.program, node, max_gain=chosen.max_gain, **settings)
         loop._group.party.wants_exact = chosen.wants_exact
+        loop._group.processes.count_from(began)
         stack.enter_context(loop)
         stack.callback(ACTIVE.reset, ACTIVE.set((*ACTIVE.get(), (node, loop))))
         yield loop

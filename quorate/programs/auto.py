@@ -41,7 +41,7 @@ from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, Traits, find_ending, with_ending, with_plan, with_traits
-from quorate.programs.auto_choice.choice import Chooser
+from quorate.programs.auto_choice.choice import STAND_IN, Chooser
 from quorate.programs.auto_choice.for_recipe import RecipeChooser
 from quorate.programs.auto_choice.gpu_rounds import find_gpu_rounds
 from quorate.programs.auto_choice.handover import GroupTraining, HandoverNode, LoopLikeTraining, OwnDataTraining
@@ -151,7 +151,7 @@ async def auto(
     script = training.script
     policy: type[Policy] = RecipeChooser
     if script is not None:
-        policy = Chooser
+        policy = STAND_IN.get() or Chooser
     elif as_loop or training.as_loop:
         policy = Chooser
         training = cast("Training", LoopLikeTraining(training))

@@ -39,11 +39,6 @@ class Pieces(NamedTuple):
         """Return the time of a worker's part, relative to that of the whole step."""
         return self.fixed_share + (1 - self.fixed_share) * self.count_own(parts) / self.total
 
-    def fix(self, parts: float) -> Pieces:
-        """Return the pieces with only one possible division."""
-        own = self.count_own(parts)
-        return self._replace(fewest=own, most=own)
-
     def can_average(self, processes: float) -> bool:
         """Return whether a number of processes may divide the step completely, and average their gradients."""
         least = ceil(self.total / processes - _ROUNDING)

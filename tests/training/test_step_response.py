@@ -70,11 +70,11 @@ def test_steps_that_grow_under_a_constant_gradient_are_a_warm_up(kind):
 
 
 def test_weights_of_16_bits_hide_nothing():
-    assert observe(Adam, torch.bfloat16) == ("", (0.11,), 0.9, True, False, False)
+    assert observe(Adam, torch.bfloat16) == ("", (0.11,), 0.9, True, False, False, False)
 
 
 def test_the_sign_of_a_momentum_has_a_fixed_length_and_an_unknown_memory():
-    assert observe(optimizers.Lion) == ("", (0,), 1, True, True, False)
+    assert observe(optimizers.Lion) == ("", (0,), 1, True, True, False, False)
 
 
 def test_muon_has_a_fixed_length():
@@ -87,7 +87,7 @@ def test_muon_has_a_fixed_length():
 def test_the_adamw_of_bitsandbytes_responds_like_pytorchs(make_layer):
     library = pytest.importorskip("bitsandbytes.optim", reason="needs `pip install -e '.[quantization]'`")
     optimizer = library.AdamW8bit(make_layer().parameters())
-    assert observe_steps(optimizer, try_optimizer(optimizer)) == ("", (0.11,), 0.9, True, False, False)
+    assert observe_steps(optimizer, try_optimizer(optimizer)) == ("", (0.11,), 0.9, True, False, False, False)
 
 
 def test_each_group_has_its_own_share_and_the_longest_memory_counts():
@@ -128,3 +128,9 @@ def test_the_optimizer_and_the_global_generators_stay_as_they_are():
     before = copy.deepcopy(read())
     observe_steps(optimizer, Behaviour())
     torch.testing.assert_close(read(), before, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", ["SGD", "Adam", "RMSprop", "Adagrad", "Adafactor", "Rprop", "Muon"])
+def test_only_muon_steps_as_far_in_weak_directions_as_in_strong_ones(name):
+    optimizer = getattr(torch.optim, name)([nn.Parameter(torch.ones(40, 20))], lr=0.01)
+    assert observe_steps(optimizer, Behaviour()).whitens == (name == "Muon")

@@ -24,6 +24,10 @@ class GroupProcesses:
         self.workers: int = model.replicas.node.size
         self.shards: int = model.everyone.node.size // self.workers
 
+    def count_from(self, began: float) -> None:
+        """Let `now` count from an earlier `time.monotonic()`, so that a speed-up includes the time to connect."""
+        self._began = began
+
     def gather(self, value: Any) -> list[Any]:
         """Return a JSON value of each rank."""
         return self._model.everyone.gather_json(value)

@@ -98,7 +98,7 @@ class CodedSender:
     def wait_for_verdict(self) -> Verdict:
         """Return the verdict on the buckets that have been sent; unless they are usable, they are dropped."""
         self._finish_copies()
-        self._node._wait_for_hops(partial(self._hops.wait_for_first_hops, self.sent), 2 * self._bytes)
+        self._node._wait_for_hops(partial(self._hops.wait_for_first_hops, self.sent), self._bytes)
         verdict, self._verdict = self._verdict, Verdict.USABLE
         self._bytes = 0
         while verdict and self._sent:
@@ -111,7 +111,9 @@ class CodedSender:
     def receive(self, get_target: GetTensor) -> Tensor:
         """Write the mean of the oldest bucket, and return that of its numbers."""
         bucket = self._sent.popleft()
-        records = messages.read(bucket.format, self._node._wait_for_hops(self._hops.receive))
+        means = self._node._wait_for_hops(self._hops.receive)
+        self._node._trace_collective((self._node.size - 1) * len(means[self._node.rank]), 0)
+        records = messages.read(bucket.format, means)
         return bucket.decode([copy_to_device(each, bucket.device) for each in records], get_target)
 
     def close(self) -> None:

@@ -6,12 +6,11 @@ from contextvars import ContextVar
 from dataclasses import replace
 from math import ceil, inf
 from statistics import median
-from typing import Any
 
 from quorate.core.node import MAX_FULL_MESH
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs.identity import Identity
-from quorate.exchange.coded.buckets import BITS
+from quorate.exchange.coded.buckets import find_least_bits
 from quorate.programs.auto_choice.division import agree_on_pieces
 from quorate.programs.auto_choice.drift import SKETCH_BYTES, Drift, Limits, longest_period
 from quorate.programs.auto_choice.on_time import forecast_exchange, list_coded_ways, pick_most_exact
@@ -60,10 +59,6 @@ class Chooser(Policy):
     """Chooses the strategies of a script, or of a recipe that forecasts one."""
 
     _begins_again = False  # after a single step, whose time has said nothing
-
-    def __new__(cls, *_: Any) -> Chooser:
-        """Return an instance of `STAND_IN`, if that is set."""
-        return super().__new__(STAND_IN.get() or cls)
 
     async def check(self, before: Choice) -> Choice:
         """Begin with a few timed steps; later, adapt the limits to the drift, and choose the next strategy."""
@@ -158,9 +153,9 @@ class Chooser(Policy):
         if await self._find_least(self._may_give_one_machine_model):  # which a local step would lose for good
             longest = computing or await self._find_least(taken)
             way = Way(until=until if computing else self.node.done + 1)
-            if not self._can_afford_gradients(timings, longest):
-                way = replace(way, bits=BITS[0])
-            if not way.bits or self._can_afford_coded(timings, longest):
+            if not self._can_afford_gradients(timings, longest) and (self._can_code or not self._must_divide):
+                way = replace(way, bits=self._least_bits)
+            if not way.bits or self._must_divide or self._can_afford_coded(timings, longest):
                 self._begins_again = not computing
                 return replace(choice, way=way)
         if self.undoes_merges:
@@ -206,11 +201,20 @@ class Chooser(Policy):
     def _can_code(self) -> bool:
         return self.exchange.is_default and not self.training.initial().is_complex()
 
+    @property
+    def _must_divide(self) -> bool:
+        """Whether the script has divided its batch itself, so that a stream would have too few samples."""
+        return self.training.script is not None and self.training.script.data.division.is_given
+
+    @property
+    def _least_bits(self) -> int:
+        return find_least_bits(self.optimizer._tolerance.whitens)
+
     def _can_afford_coded(self, timings: Timings, computing: float) -> bool:
         """Return whether coded gradients take less time than a whole step."""
         if not self._can_code:
             return False
-        seconds = forecast_exchange(self.training.layout, self.training.initial(), BITS[0], timings)
+        seconds = forecast_exchange(self.training.layout, self.training.initial(), self._least_bits, timings)
         return follow_first_shard(self.training, seconds) <= computing
 
     async def _find_first_limits(self, before: Choice, timings: Timings) -> Limits:
@@ -294,7 +298,7 @@ class Chooser(Policy):
         done = self.node.done
         workers = self._describe_workers(timings, self.optimizer._tolerance.adaptive_rate)
         on_time = self._plan_on_time(timings, workers)
-        workers = _keep_whole(workers)
+        workers = workers.divide(1)  # a stream's steps are whole; only the processes of a node divide them
         if self.gpu is not None and _is_planned_stream(last):
             for link in forecast_streams(self.training, self.exchange, timings, self.gpu.seconds):
                 if STREAMED[link.is_coarse] == last.way.codec:
@@ -341,13 +345,13 @@ class Chooser(Policy):
         if self._can_code:
             is_early = not script.nodes.has_nodes and workers.size <= MAX_FULL_MESH
             ways += list_coded_ways(ways[0], training.layout, training.initial(), workers, timings, is_early)
-        return pick_most_exact(ways)
+        return pick_most_exact([each for each in ways if not 0 < each.bits < self._least_bits])
 
     def _prefers_stream(self, on_time: Way, options: Options, last: Way) -> bool:
         """Return whether whole steps are faster even if each counts as one; only that much of a gain is certain."""
         script = self.training.script
         assert script is not None
-        if self.undoes_merges or script.data.division.is_given or not script.data.decides_division:
+        if self.undoes_merges or self._must_divide or not script.data.decides_division:
             return False
         stream = options.best_stream(inf)
         if stream is None:
@@ -364,11 +368,6 @@ class Chooser(Policy):
         is_free = not limits.skew
         planned = await self.node.crew.plan(way, last.way, timings, workers, self.exchange, self.node.done, is_free)
         return replace(planned, reason=way.reason, evidence=way.evidence) if way.reason == NO_GAIN else planned
-
-
-def _keep_whole(workers: Workers) -> Workers:
-    """Return the workers if each computes a whole step, which only the processes of a node divide."""
-    return workers.divide(1)._replace(pieces=workers.pieces.fix(1))
 
 
 def _is_planned_stream(choice: Choice) -> bool:

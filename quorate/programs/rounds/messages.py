@@ -505,6 +505,7 @@ class Term(_Header):
         noise: None unless the step has a share of the parties' noise.
         coded: None unless it has coded gradients, in place of `entries`.
         divides: Whether the worker divides one machine's steps with the others, or is finding out how.
+        whitens: Whether an optimizer of such a worker amplifies weak directions, and so needs more bits.
         step_seconds: The time of its last step without waiting, and `whole_seconds` that of an undivided one, or 0.
     """
 
@@ -543,6 +544,7 @@ class Term(_Header):
     divides: bool = False
     step_seconds: Seconds = 0.0
     whole_seconds: Seconds = 0.0
+    whitens: bool = False
 
 
 class Total(_Header):

@@ -12,7 +12,7 @@ def test_a_new_program_begins_without_the_factors_and_followers_of_the_last():
             training = worker.training
             training.set_factors(2.0, 3.0, adapts_rate=True)
             training.laggards.followers = {1: 0.5}
-            assert (*training.factors,) == (2, 3, True, 2)
+            assert (*training.factors,) == (2, 3, True)
             training.begin(training.layout, training.initial())
             assert (*training.factors, training.laggards.followers) == (
                 1,

@@ -111,7 +111,7 @@ def test_synchronous_sgd_sends_about_the_bits_that_it_is_given(world):
     require_one_machines_quality(world.run())
     terms = [each for number, each in world.heard if not number and isinstance(each.header, Term)]
     sent = sum(each.count_bytes() for each in terms if each.header.step == 20)
-    assert 2 < 8 * sent / ENTRIES < 2.8
+    assert 2 < 8 * sent / ENTRIES < 2.9
 
 
 @pytest.mark.filterwarnings("ignore:.*only 2 of the 3 workers")
