@@ -20,7 +20,7 @@ from pathlib import Path
 import torch
 
 from benchmarks.support import accumulating_workloads, ordinary_runs, rented_lab
-from benchmarks.support.accumulating_runs import AccumulatingRuns, read_summary
+from benchmarks.support.accumulating_runs import AccumulatingRuns, load_kernels, read_summary
 from benchmarks.support.accumulating_script import Script, count_steps, list_trained
 from benchmarks.support.figures import figure, run
 from benchmarks.support.ordinary_runs import Job
@@ -38,6 +38,7 @@ def train(job: Job) -> None:
     torch.set_num_threads(1)
     for name in ordinary_runs._PRELOADED:
         import_module(name)
+    load_kernels()
     kind = getattr(accumulating_workloads, job.workload.title())
     Script(kind, job.share, job.rate, job.step, job.seed, None, lambda: None).train(job.way, {})
 

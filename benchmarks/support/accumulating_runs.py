@@ -12,9 +12,12 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
+import torch
+
 from benchmarks.support import accumulating_workloads
 from benchmarks.support.accumulating_script import Script
 from benchmarks.support.ordinary_runs import Job, Result, Runs
+from quorate.exchange.coded.in_one_process import CodedMean
 
 _SUMMARY = "summary.json"  # in the folder of the run
 _PERIOD = 4  # steps, after which the code's work repeats
@@ -30,6 +33,12 @@ def _find_step_seconds(ends: Sequence[float]) -> float:
     if count > _PERIOD:
         count -= count % _PERIOD
     return (ends[-1] - ends[-1 - count]) / max(1, count)
+
+
+def load_kernels() -> None:
+    """Load the compiled code of gradients once, as the modules are; eight processes would wait for the two cores."""
+    gradients = [torch.ones(200, 200), torch.ones(200)]
+    CodedMean(gradients, 1, 1).average([gradients])
 
 
 def read_summary(result: Result) -> dict[str, Any]:
@@ -48,6 +57,7 @@ class AccumulatingRuns(Runs):
     def __init__(self, netlab: str, store: Path | None, at_once: int) -> None:
         super().__init__(netlab, store, None)
         self._at_once = at_once
+        load_kernels()
 
     def find_workload(self, name: str) -> Any:
         return getattr(accumulating_workloads, name.title())

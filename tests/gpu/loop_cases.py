@@ -426,5 +426,24 @@ def case_the_example_learns_and_resumes(folder):
     assert (predicted.cpu().numpy() == labels).mean() > 0.7
 
 
+def case_coded_gradients_leave_a_gpu_and_give_nearly_the_exact_steps(folder):
+    join_nccl()
+    rank = dist.get_rank()
+
+    def run(place, **settings):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(6, 200), nn.Tanh(), nn.Linear(200, 200), nn.Linear(200, 200), nn.Linear(200, 1))
+        start = flatten(model)
+        optimizer = make_sgd(model.to(place))
+        with distributed(model, optimizer, **settings):
+            train(model, optimizer, range(STEPS), [rank])
+        assert_same_on_all(flatten(model))
+        return flatten(model) - start
+
+    exact = run("cuda")
+    for bits, share in [(32, 1e-4), (1, 0.2)]:
+        assert (run("cuda", bits=bits) - exact).norm() < share * exact.norm()
+
+
 if __name__ == "__main__":
     run_cases(globals())

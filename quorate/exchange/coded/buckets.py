@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache
 from itertools import accumulate
 from math import ceil
@@ -12,14 +13,14 @@ import torch
 from torch import Tensor
 
 from quorate.core.torch_internals import copy_each
-from quorate.exchange.coded.compiled import load_for
+from quorate.exchange.coded.compiled import limit_threads, load_for
 from quorate.exchange.coded.matrices import Matrix, Parts, count_entries
 from quorate.exchange.coded.messages import Format, Records, Section, count_bytes
 from quorate.exchange.coded.rounding import Code, Exact, Normal, Uniform, rotate
 
 EXACT = 32
 BITS = (1, 2, 4, 8, EXACT)
-"""The possible bits for each entry of the bulk. The main axes and vectors add 0.2 to 0.9 bits for each weight."""
+"""The possible bits for each entry of the bulk. The main axes and vectors add less than one bit for each weight."""
 
 _BULK, _STRIPS, _PLAIN, _NUMBERS = range(4)  # the sections, in the order of `Parts`
 _WARM_UP, _WARM_UP_BITS = 4, 4  # the steps in which the axes are still unknown, and their least bits
@@ -142,10 +143,16 @@ class Bucket:
         """The length of a message to a single owner after the first steps, if no block is zero."""
         return count_bytes(self.find_format(_WARM_UP))
 
-    def _get_matrices(self) -> list[Matrix]:
-        """Return the matrices; a bucket that only serves a forecast allocates none."""
+    @contextmanager
+    def _compute(self) -> Iterator[None]:
+        """Return a context whose results don't depend on the modes in which the script has called."""
         if self.bits != EXACT:
             load_for(self._starts[_BULK][-1] + self._starts[_PLAIN][-1])
+        with torch.no_grad(), torch.autocast(self.device.type, enabled=False), limit_threads():
+            yield
+
+    def _get_matrices(self) -> list[Matrix]:
+        """Return the matrices; a bucket that only serves a forecast allocates none."""
         if not self._matrices:
             self._matrices = [Matrix(len(each.rows), each.columns, self.device) for each in self._large]
         return self._matrices
@@ -171,7 +178,7 @@ class Bucket:
 
     def encode(self, get_gradient: GetTensor, weight: float = 1.0, numbers: Tensor | None = None) -> Records:
         """Return the records of the gradients and the numbers times a weight, on the gradients' device."""
-        with torch.no_grad(), torch.autocast(self.device.type, enabled=False):
+        with self._compute():
             form = self.format
             sections = [torch.zeros(count, code.block, dtype=self._dtype, device=self.device) for code, count in form]
             self._fill(self._view_parts(sections), get_gradient, weight, numbers)
@@ -212,7 +219,7 @@ class Bucket:
 
     def decode(self, records: Records, get_target: GetTensor) -> Tensor:
         """Write the gradients of a mean's records, which are on their device, and return the mean of the numbers."""
-        with torch.no_grad(), torch.autocast(self.device.type, enabled=False):
+        with self._compute():
             sections = []
             for (code, count), each in zip(self.format, records, strict=True):
                 sections.append(code.decode(each) if count else each.new_empty(0, dtype=self._dtype))

@@ -6,8 +6,11 @@ a small model has thousands of them in a step. Both forms decode the same bits, 
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from typing import Any
 
+from threadpoolctl import ThreadpoolController
 from torch import Tensor
 
 from quorate.exchange.encoding.cpu_kernels import import_loops
@@ -26,3 +29,15 @@ def load_for(entries: int) -> None:
 def find_loops(tensor: Tensor) -> Any:
     """Return the module `numba_loops` if it is loaded, and can process a tensor; otherwise None."""
     return _loops if tensor.is_cpu else None
+
+
+def limit_threads() -> AbstractContextManager[object]:
+    """Return a context for the kernels. The idle threads of their BLAS would spin, and take cores from PyTorch's."""
+    return nullcontext() if _loops is None else _find_blas().limit(limits=1)
+
+
+@cache
+def _find_blas() -> Any:
+    import scipy.linalg  # noqa: F401  (loads the library that Numba calls)
+
+    return ThreadpoolController().select(internal_api="openblas")
