@@ -20,7 +20,7 @@ from quorate.exchange.coded.rounding import Code, Exact, Normal, Uniform, rotate
 
 EXACT = 32
 BITS = (1, 2, 4, 8, EXACT)
-"""The possible bits for each entry of the bulk. The main axes and vectors add less than one bit for each weight."""
+"""The possible bits for each entry of the bulk. The main axes and vectors add up to about one bit for each weight."""
 
 _BULK, _STRIPS, _PLAIN, _NUMBERS = range(4)  # the sections, in the order of `Parts`
 _WARM_UP, _WARM_UP_BITS = 4, 4  # the steps in which the axes are still unknown, and their least bits

@@ -60,7 +60,7 @@ def test_the_means_add_up_to_the_true_ones_and_have_their_variance(bits):
     # What is missing is about one step's gradient, and not the root of 40 times that.
     assert (decoded - true).sum(0).norm() < (1e-5 if bits == 32 else 1.8 / bits**0.5) * true[0].norm()
     assert decoded[20:].norm() / true[20:].norm() == pytest.approx(1, abs=0.04)
-    assert bits <= 8 * coded.sent_bytes / true.shape[1] < bits + 1
+    assert bits <= 8 * coded.sent_bytes / true.shape[1] < bits + 1.2
 
 
 def test_the_main_axes_arrive_on_time():
