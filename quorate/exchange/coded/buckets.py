@@ -23,7 +23,7 @@ BITS = (1, 2, 4, 8, EXACT)
 """The possible bits for each entry of the bulk. The main axes and vectors add up to about one bit for each weight."""
 
 _BULK, _STRIPS, _PLAIN, _NUMBERS = range(4)  # the sections, in the order of `Parts`
-_WARM_UP, _WARM_UP_BITS = 4, 4  # the steps in which the axes are still unknown, and their least bits
+_WARM_UP, _WARM_UP_BITS = 6, 4  # the steps in which the axes are still unknown, and their least bits
 _COMPARED_EVERY = 16  # steps
 _CHECKSUMS = 61  # their number; the mean of their squares must be precise in float32
 _LEAST_VARIANCE = 0.002  # of unequal checksums, with up to 400 workers
@@ -85,7 +85,7 @@ def _choose_codes(bits: int, dtype: torch.dtype) -> tuple[Code, ...]:
     if bits > _WARM_UP_BITS:
         return (Uniform(64, bits),) * 3 + (Exact(4, torch.float32),)
     strips = Normal(64, min(5, bits + 2), is_unbiased=True)
-    return Normal(256, bits, is_unbiased=False), strips, Uniform(32, bits + 4), Exact(4, torch.float32)
+    return Normal(256, bits, is_unbiased=False), strips, Uniform(32, min(8, bits + 5)), Exact(4, torch.float32)
 
 
 class Bucket:

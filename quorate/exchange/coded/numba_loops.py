@@ -224,19 +224,22 @@ def _is_usual(blocks: Array, residual: Array, largest: float) -> bool:
 
 @_exact
 def encode_normal(
-    blocks: Array, residual: Array, largest: float, bits: int, spacing: float, is_unbiased: bool, records: Array
+    blocks: Array, residual: Array, settings: tuple[float, ...], bits: int, is_unbiased: bool, records: Array
 ) -> None:
     """See `Normal.encode`."""
+    largest, spacing, feedback = settings
     size = blocks.shape[1]
     codes = np.empty(size, np.uint8)
     words = codes.view(np.uint64)
     top = np.float32((1 << bits) - 1)
     middle = top / np.float32(2)
     share = _ONE if _is_usual(blocks, residual, largest) else _ZERO
+    sent, kept = share * np.float32(feedback), share * np.float32(1 - feedback)
+    levels = np.empty(size, np.float32)
     for i in range(len(blocks)):
-        block, levels = blocks[i], residual[i]
+        block, rest = blocks[i], residual[i]
         for j in range(size):
-            block[j] += share * levels[j]
+            block[j] += sent * rest[j]
         square = _dot(block, block)
         factor = np.float32(np.sqrt(size / square) / spacing) if square else _ZERO
         for j in range(size):
@@ -249,7 +252,7 @@ def encode_normal(
             best = square
         scale = _write_scale(records[i], best if square else _ZERO)
         for j in range(size):
-            levels[j] = block[j] - levels[j] * scale
+            rest[j] = block[j] - levels[j] * scale + kept * rest[j]
         _pack(codes, words, bits, records[i][2:])
 
 

@@ -20,6 +20,9 @@ _MIXED = 32  # entries that a rotation mixes
 # The distance of 2 ** bits equally spaced levels that gives a standard normal variable the least squared error. Source:
 # Max, "Quantizing for minimum distortion", IRE Transactions on Information Theory, 1960, table 2.
 _SPACINGS = {1: 1.596, 2: 0.9957, 3: 0.5860, 4: 0.3352, 5: 0.1881}
+# The share of the residual that joins the next unbiased message. All of it would double the noise from step to step,
+# which the sharp directions amplify: the workload `noise` of the benchmarks then ends worse.
+_UNBIASED_FEEDBACK = 0.25
 _LARGEST_RESIDUAL = 4.0  # times the length of the values that it joins
 
 
@@ -69,10 +72,9 @@ def rotate(blocks: Tensor) -> Tensor:
     return (groups @ _make_hadamard(blocks.device)).reshape(blocks.shape)
 
 
-def _add_residual(blocks: Tensor, residual: Tensor) -> Tensor:
-    """Return the sum in the memory of `blocks`. A huge gradient, which a script clips, must leave nothing behind."""
-    is_usual = torch.linalg.vector_norm(residual) < _LARGEST_RESIDUAL * torch.linalg.vector_norm(blocks)
-    return blocks.addcmul_(residual, is_usual)
+def _drop_if_huge(residual: Tensor, blocks: Tensor) -> Tensor:
+    """Zero the residual of a huge gradient, which a script clips, so that nothing of it stays behind."""
+    return residual.mul_(torch.linalg.vector_norm(residual) < _LARGEST_RESIDUAL * torch.linalg.vector_norm(blocks))
 
 
 def _write_records(scales: Tensor, codes: Tensor, bits: int) -> Tensor:
@@ -123,15 +125,16 @@ class Normal(NamedTuple):
         if residual is None:
             residual = torch.zeros_like(blocks)
         spacing = _SPACINGS[self.bits]
+        feedback = _UNBIASED_FEEDBACK if self.is_unbiased else 1.0
         if loops := find_loops(blocks):
             records = blocks.new_empty(len(blocks), self.record_bytes, dtype=torch.uint8)
-            settings = (_LARGEST_RESIDUAL, self.bits, spacing, self.is_unbiased)
+            settings = ((_LARGEST_RESIDUAL, spacing, feedback), self.bits, self.is_unbiased)
             loops.encode_normal(blocks.numpy(), residual.numpy(), *settings, records.numpy())
             return records, residual
-        blocks = _add_residual(blocks, residual)
+        blocks.add_(_drop_if_huge(residual, blocks), alpha=feedback)
         lengths = torch.linalg.vector_norm(blocks, dim=1, keepdim=True)
         factors = (self.block**0.5 / spacing / lengths).nan_to_num_(posinf=0.0)
-        levels = torch.mul(blocks, factors, out=residual).add_(self._middle).round_().clamp_(0, 2 * self._middle)
+        levels = (blocks * factors).add_(self._middle).round_().clamp_(0, 2 * self._middle)
         codes = levels.to(torch.uint8)
         levels.sub_(self._middle)
         products = torch.linalg.vecdot(levels, blocks)[:, None]
@@ -140,7 +143,8 @@ class Normal(NamedTuple):
         else:
             scales = products / torch.linalg.vector_norm(levels, dim=1, keepdim=True).square()
         scales = torch.where((lengths == 0) | lengths.isinf(), lengths, scales).bfloat16()
-        return _write_records(scales, codes, self.bits), torch.addcmul(blocks, levels, scales, value=-1, out=levels)
+        residual.mul_(1 - feedback).add_(blocks).addcmul_(levels, scales, value=-1)
+        return _write_records(scales, codes, self.bits), residual
 
     def average(self, records: Tensor) -> Tensor:
         """Return the mean of the rotated blocks."""
@@ -181,7 +185,7 @@ class Uniform(NamedTuple):
             records = blocks.new_empty(len(blocks), self.record_bytes, dtype=torch.uint8)
             loops.encode_uniform(blocks.numpy(), residual.numpy(), _LARGEST_RESIDUAL, self.bits, records.numpy())
             return records, residual
-        blocks = _add_residual(blocks, residual.mul_(blocks.sign().abs_()))
+        blocks.add_(_drop_if_huge(residual.mul_(blocks.sign().abs_()), blocks))
         scales = (blocks.abs().amax(1, keepdim=True) / self._most).bfloat16()
         factors = scales.float().reciprocal_().nan_to_num_(posinf=0.0)
         levels = torch.mul(blocks, factors, out=residual).round_().clamp_(-self._most, self._most)
