@@ -86,7 +86,7 @@ def require_one_machines_quality(runs):
     assert runs[0].loss == pytest.approx(train_alone().loss, rel=0.05)
 
 
-@pytest.mark.parametrize(("budget", "bits"), [(32, [1]), pytest.param(2000, [1, 8], marks=SLOW), (1e5, [1, 32])])
+@pytest.mark.parametrize(("budget", "bits"), [(32, [1]), pytest.param(2000, [1, 4, 8], marks=SLOW), (1e5, [1, 32])])
 def test_auto_takes_one_machines_steps_with_the_bits_that_are_free(world, budget, bits):
     machines = start(world, budget=budget)
     runs = world.run()
