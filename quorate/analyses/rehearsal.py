@@ -185,7 +185,7 @@ def _run(command: Sequence[str], folder: Path, variables: Mapping[str, Mapping[s
         processes = {}
         for name, own in variables.items():
             output = stack.enter_context(logs[name].open("wb"))
-            process = subprocess.Popen(command, env=environment | own, stdout=output, stderr=output)
+            process = subprocess.Popen(command, env={**environment, **own}, stdout=output, stderr=output)
             stack.callback(process.wait)
             stack.callback(process.kill)
             processes[name] = process

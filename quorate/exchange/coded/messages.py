@@ -57,7 +57,7 @@ def write(form: Format, records: Records, owners: int = 1) -> list[bytes]:
         if not section.blocks:
             continue
         rows = tensor.numpy()
-        are_used = _get_heads(section, rows).any(1)
+        are_used = np.asarray(_get_heads(section, rows).any(1))
         are_all_used = are_used.all()
         for owner, message in enumerate(messages):
             own = rows[owner::owners]
@@ -76,11 +76,11 @@ def _read_into(message: Bytes, sections: Sequence[np.ndarray]) -> None:
     for rows in sections:
         count, width = rows.shape
         start = -(-count // 8)
-        are_used = slice(None) if is_whole else np.unpackbits(data[:start], count=count).view(bool)
-        end = start + width * (count if is_whole else np.count_nonzero(are_used))
+        used = range(count) if is_whole else np.flatnonzero(np.unpackbits(data[:start], count=count))
+        end = start + width * len(used)
         if end > len(data):
             raise DamagedMessage("coded gradients that end too early")
-        rows[are_used] = data[start:end].reshape(-1, width)
+        rows[slice(None) if is_whole else used] = data[start:end].reshape(-1, width)
         data = data[end:]
     if len(data):
         raise DamagedMessage("coded gradients that are too long")

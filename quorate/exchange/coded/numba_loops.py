@@ -71,7 +71,8 @@ def subtract(values: Array, factor: float, other: Array) -> None:
 @_exact
 def join(parts: tuple[Array, ...], sides: tuple[Array, ...], prediction: Array, newest: float, exact: Array) -> None:
     """Replace the bulk by the gradient; see `Matrix.join`. Unless it is empty, `exact` gets the scaled one."""
-    bulk, strips, core, (factor,) = parts
+    bulk, strips, core, factors = parts
+    factor = factors[0]
     u, v, row_scales, column_scales = sides
     rank, rows = u.shape
     x = bulk.reshape(prediction.shape)
@@ -175,7 +176,7 @@ def _pack(codes: Array, words: Array, bits: int, packed: Array) -> None:
             packed[i] = codes[i]
     else:
         for i in range(len(words)):
-            word = 0
+            word = np.int64(0)
             for j in range(8):
                 word |= np.int64(codes[8 * i + j]) << bits * j
             for j in range(bits):
@@ -192,7 +193,7 @@ def _unpack(packed: Array, bits: int, codes: Array, words: Array) -> None:
             codes[i] = packed[i]
     else:
         for i in range(len(words)):
-            word = 0
+            word = np.int64(0)
             for j in range(bits):
                 word |= np.int64(packed[bits * i + j]) << 8 * j
             for j in range(8):

@@ -81,7 +81,7 @@ class CodedExchange:
         """Form the buckets, as the ranks' first backward passes have completed the gradients."""
         gradients = self._gradients
         positions = range(len(gradients.parameters))
-        are_sparse = [gradients.is_sparse(each) or has_sparse_rows(gradients.get_dense(each)) for each in positions]
+        are_sparse = [gradients.needs_sparse(each) or has_sparse_rows(gradients.get_dense(each)) for each in positions]
         own = torch.tensor([*self._forecast.list_places(), *are_sparse], dtype=torch.int32, device="cpu")
         places, votes = self._node._gather_numbers(own).sum(0).view(2, -1).tolist()
         order = sorted(positions, key=places.__getitem__)

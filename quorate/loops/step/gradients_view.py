@@ -135,7 +135,7 @@ class GradientsView(TensorsView):
             self._dense[position] = torch.empty_like(parameter)
         return get_local(self._dense[position])
 
-    def is_sparse(self, position: int) -> bool:
+    def needs_sparse(self, position: int) -> bool:
         """Return whether a parameter's gradient is a sparse tensor, or must become one."""
         gradient = self.get_gradient(position)
         return self._placeholders.are_sparse or (gradient is not None and gradient.is_sparse)
