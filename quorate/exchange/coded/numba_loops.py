@@ -81,7 +81,7 @@ def join(parts: tuple[Array, ...], sides: tuple[Array, ...], prediction: Array, 
     left = np.ascontiguousarray(np.concatenate((y, u)).T)
     right = np.concatenate((v, strips[rank * rows :].astype(np.float64).reshape(v.shape)))
     weight = np.float32(newest)
-    tile = np.empty((min(rows, _TILE), x.shape[1]))
+    tile = np.empty((min(rows, _TILE), prediction.shape[1]))
     for start in range(0, rows, _TILE):
         stop = min(rows, start + _TILE)
         totals = np.dot(left[start:stop], right, exact[start:stop] if len(exact) else tile[: stop - start])
