@@ -18,7 +18,6 @@ def test_a_new_program_begins_without_the_factors_and_followers_of_the_last():
                 1,
                 1,
                 False,
-                1,
                 {},
             )
 
