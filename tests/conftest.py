@@ -3,6 +3,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -74,6 +75,13 @@ def own_state_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]
     with pytest.MonkeyPatch.context() as changed:
         changed.setenv("XDG_STATE_HOME", str(tmp_path_factory.getbasetemp() / "state" / uuid.uuid4().hex))
         yield
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_script() -> None:
+    """A federation warns of a call of `split_work` before it, which must not be that of an earlier test."""
+    if (work := sys.modules.get("quorate.loops.work.work")) is not None:
+        work.UNSPLIT.clear()
 
 
 @pytest.fixture

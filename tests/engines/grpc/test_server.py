@@ -453,6 +453,7 @@ def test_a_folder_with_a_run_of_another_recipe_is_refused(tmp_path, identities):
 @pytest.mark.integration
 def test_nobody_waits_for_clients_that_were_rejected_or_have_ended(tmp_path, identities, monkeypatch):
     monkeypatch.setattr(grpc_engine, "_MISSED_SECONDS", 0.2)
+    monkeypatch.setattr(grpc_engine, "_REMIND_SECONDS", 0.2)  # the first line may precede the clients' messages
 
     async def main() -> None:
         chosen = recipe(rounds="rounds = 1", gathering="gathering = 150.0")
@@ -462,14 +463,15 @@ def test_nobody_waits_for_clients_that_were_rejected_or_have_ended(tmp_path, ide
                 await run_client(it.identity(2), other, tmp_path / "h", part=(0, 3), log=it.log.append)
             await ending.connect()
             await ending.send(Failed(id=NO_REQUEST, why="its disk is full"))
-            while not any("round 1 waits" in line for line in it.log):
+            while not (lines := [each for each in it.log if "round 1 waits" in each and "ended:" in each]):
                 await asyncio.sleep(0.02)
-            (line,) = (line for line in it.log if "round 1 waits" in line)
+            line = lines[0]
+            refusal = next(each for each in it.log if "round 1 waits" not in each)
             assert "refused: `c2` (its recipe differs from the server's in `optimizer.lr`)" in line
             assert "ended: `c1` (its disk is full)" in line
             assert "1 of 3 have not connected yet" in line
             status = it.servers[0].status().clients
-            assert [(each.state, each.problem) for each in status[2:]] == [("refused", it.log[0].partition(": ")[2])]
+            assert [(each.state, each.problem) for each in status[2:]] == [("refused", refusal.partition(": ")[2])]
             async with ScriptedClient(it, 0) as last:  # the only one that can come, and the round begins at once
                 await last.connect()
                 request = await last.request()  # it gives up long before the 150 s of `gathering`
