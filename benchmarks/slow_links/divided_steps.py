@@ -22,7 +22,8 @@ plan comes from one process, which codes and averages the gradients as eight wou
 The rivals divide each step's micro-batches among the ranks, with PyTorch alone and the same padding. DDP has one
 machine's model, in float32 and nearly so in float16. PowerSGD is tried with ranks of 2 and 8, and with the script's
 steps and 1.5 times as many; at the script's rate, half of that rate is tried, too. Its model comes from the hook in one
-process, with one seed. At 3,200 bits, only DDP is timed. The tables name the fastest rival whose model is
+process, with one seed. At 3,200 bits, and with `--rivals ddp`, only DDP is timed.
+The tables name the fastest rival whose model is
 [as good](../benchmarks.md#as-good). The rivals' times leave out their start, and Quorate's include it, but for
 loading modules and compiled code. The model of `ddp_hook()` comes from eight real processes on loopback; it gets
 1.5 times the steps if it is not as good without.

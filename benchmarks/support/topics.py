@@ -53,8 +53,8 @@ TOPICS = (
         "Slow links",
         "slow-links.md",
         "With `split_work`, ordinary scripts end two to three times sooner on eight machines with slow links, and"
-        " some of their models are up to a few percent worse. Scripts that accumulate end four to seven times sooner,"
-        " with that risk only on slow links. On the slowest links, a short run is faster on one"
+        " some of their models are up to a few percent worse. Scripts that accumulate reach one machine's quality"
+        " three to seven times sooner at 32 bits or more. On the slowest links, a short run is faster on one"
         " machine. On loopback, uncompressed training is about as fast as DDP, and fixed codecs are slower.",
         (
             Section("finish_sooner", "How much sooner does an ordinary script end?"),

@@ -41,9 +41,11 @@ def test_headline_figures_match_the_linked_benchmark_rows(headline, rows):
 def test_the_table_of_budgets_has_the_benchmarks_figures():
     page = (ROOT / "docs/benchmarks/slow-links.md").read_text()
     rows = re.findall(
-        r"^\| ([\d,]+ bits), .*? \| (\d\.\d) \| (\d of \d) \| (\d\.\d)", (ROOT / "README.md").read_text(), re.MULTILINE
+        r"^\| ([\d,]+ bits), .*? \| ([\d.]+) \| (\d+ of \d+) \| ([\d.]+)",
+        (ROOT / "README.md").read_text(),
+        re.MULTILINE,
     )
     assert len(rows) >= 2
     for budget, ours, as_good, rival in rows:
-        (measured,) = re.findall(rf"^\| {budget} \| ([\d.]+) \| ([\d.]+) \| (\d of \d) ", page, re.MULTILINE)
-        assert (f"{float(measured[0]):.1f}", f"{float(measured[1]):.1f}", measured[2]) == (ours, rival, as_good)
+        cells = rf"^\| {budget}, own rate \| ([\d.]+) \| [\d.]+ \| (\d+ of \d+) \| ([\d.]+) "
+        assert re.findall(cells, page, re.MULTILINE) == [(ours, as_good, rival)]
