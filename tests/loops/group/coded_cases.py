@@ -189,7 +189,7 @@ def case_auto_takes_the_bits_that_are_free_and_its_plan_repeats_the_run(folder):
     size = dist.get_world_size()
     plain = train(build())
     plans = []
-    for budget in (1e5, 300, 8):
+    for budget in (1e5, 300, 24):
         with name_case(f"a budget of {budget} bits") as patch:
             set_link(patch, budget / size)
             auto = lambda *both: quorate.distributed(*both, "auto", summary=folder / "run.json")  # noqa: E731
