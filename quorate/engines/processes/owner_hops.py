@@ -45,9 +45,6 @@ class Hops(Protocol):
     def receive(self) -> list[bytes]:
         """Return each owner's result of the oldest call."""
 
-    def abort(self) -> None:
-        """Make all waits fail."""
-
     def close(self) -> None:
         """Release the connections, without any communication."""
 
@@ -258,9 +255,6 @@ class GroupHops:
     def receive(self) -> list[bytes]:
         """See `Hops`."""
         return self._results.popleft()
-
-    def abort(self) -> None:
-        """Do nothing, since the process group notices a failure itself."""
 
     def close(self) -> None:
         """Do nothing."""
