@@ -32,6 +32,17 @@ def find_workload(name: str) -> type[Workload]:
     return getattr(panel_workloads, title, None) or getattr(ordinary_workloads, title)
 
 
+def _scale_rate(kind: type[Workload], factor: float) -> type[Workload]:
+    class Scaled(kind):
+        def __init__(self) -> None:
+            super().__init__()
+            self.optimizer.defaults["lr"] *= factor
+            for group in self.optimizer.param_groups:
+                group["lr"] *= factor
+
+    return Scaled
+
+
 class Simulated(NamedTuple):
     """One run.
 
@@ -39,6 +50,7 @@ class Simulated(NamedTuple):
         machines: Their relative times, the fastest first; none for one machine's plain loop.
         bits: The budget of a link whose slowdown is 1.
         changed: The constants of the rule that have other values.
+        rate: The factor of the learning rate.
     """
 
     workload: str
@@ -47,12 +59,13 @@ class Simulated(NamedTuple):
     machines: tuple[Machine, ...] = ()
     bits: float = 4.0
     changed: tuple[tuple[str, float], ...] = ()
+    rate: float = 1.0
 
     def run(self) -> Outcome:
         """Make the run."""
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
-        kind = find_workload(self.workload)
+        kind = _scale_rate(find_workload(self.workload), self.rate)
         if not self.machines:
             return simulated_scripts.train_alone(kind, self.seed, self.share)
         machines = [each._replace(step_seconds=STEP_SECONDS * each.step_seconds) for each in self.machines]
@@ -65,7 +78,7 @@ class Simulated(NamedTuple):
 
     def on_one_machine(self, seed: int, share: float = 1.0) -> Simulated:
         """Return the same workload in a plain loop, with a share of these steps."""
-        return Simulated(self.workload, seed, share * self.share)
+        return Simulated(self.workload, seed, share * self.share, rate=self.rate)
 
 
 class Verdict(NamedTuple):
