@@ -181,7 +181,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="a million weights and eight workers")
     parser.add_argument("--millions", nargs="+", type=float, default=[124.0, 12.4], help="of weights")
     parser.add_argument("--workers", nargs="+", type=int, default=[2, 8, 32])
-    parser.add_argument("--bits", nargs="+", type=int, choices=BITS, default=[1])
+    parser.add_argument("--bits", nargs="+", type=int, choices=BITS, default=[BITS[0]])
     parser.add_argument("--steps", type=int, choices=range(_PERIOD, 33, _PERIOD), default=_PERIOD, help="timed ones")
     parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
     options = parser.parse_args()

@@ -338,7 +338,7 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument("--workload", nargs="+", choices=WORKLOADS, default=WORKLOADS)
     parser.add_argument("--rate", nargs="+", type=float, default=[1.0, 0.1], help="factors of the learning rate")
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--bits", nargs="+", type=int, choices=BITS, default=[1], help="those of the case `quality`")
+    parser.add_argument("--bits", nargs="+", type=int, choices=BITS, default=[2], help="those of the case `quality`")
     parser.add_argument("--whole", action="store_true", help="take Quorate's time and model from whole runs")
     parser.add_argument("--rivals", choices=["all", "ddp", "none"], default="all", help="`ddp` leaves out PowerSGD")
     parser.add_argument("--share", type=float, default=1.0, help="share of each workload's steps")

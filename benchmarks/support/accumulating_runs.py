@@ -38,7 +38,7 @@ def _find_step_seconds(ends: Sequence[float]) -> float:
 def load_kernels() -> None:
     """Load the compiled code of gradients once, as the modules are; eight processes would wait for the two cores."""
     gradients = [torch.ones(200, 200), torch.ones(200)]
-    CodedMean(gradients, 1, 1).average([gradients])
+    CodedMean(gradients, 1, 2).average([gradients])
 
 
 def read_summary(result: Result) -> dict[str, Any]:

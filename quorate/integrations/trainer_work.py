@@ -20,7 +20,12 @@ from quorate.integrations.epochs import Epochs, Interval
 from quorate.loops.script.hooks import replace_attributes
 from quorate.loops.script.script_objects import find_length
 from quorate.loops.script_warnings import warn_in_script
-from quorate.tasks.models.transformers_internals import LOAD_TRAINING_STATE, RUN_EPOCH, has_created_scheduler
+from quorate.tasks.models.transformers_internals import (
+    LOAD_TRAINING_STATE,
+    LOG_SAVE_EVALUATE,
+    RUN_EPOCH,
+    has_created_scheduler,
+)
 
 
 def _require_splittable(trainer: Trainer) -> None:
@@ -149,7 +154,8 @@ class TrainerWork:
         self._trainer = trainer
         self._skipped = 0  # the steps just before the present one
         self._scales: deque[float | None] = deque()  # of a divided step's next batches; None: another worker has it
-        self._own_loss: Any = None  # so far, in a step whose micro-batches the processes share
+        self._has_partial_loss = False  # since the processes have shared the micro-batches of a step
+        self._logged_step = -1
         self.scale = 1.0
         """The factor with which the present batch's loss counts."""
 
@@ -161,8 +167,10 @@ class TrainerWork:
     def attach(self) -> AbstractContextManager[None]:
         """Return the context in which to run `trainer.train`."""
         trainer = self._trainer
+        require_attributes("transformers", trainer, LOG_SAVE_EVALUATE)
         return replace_attributes(
             trainer,
+            **{LOG_SAVE_EVALUATE: partial(self._average_loss_after_epoch, getattr(trainer, LOG_SAVE_EVALUATE))},
             get_train_dataloader=partial(self._make_loader, trainer.get_train_dataloader),
             get_resumed_dataloader=_WholeLoader.resume,
             get_batch_samples=partial(self._take_batches, trainer.get_batch_samples),
@@ -197,7 +205,6 @@ class TrainerWork:
     ) -> Any:
         self._skipped = 0
         self._scales.clear()
-        self._own_loss = None
         if not self._epochs.can_split(self._loader.loader):
             return take(epoch_iterator, num_batches, device)
         epoch = self._epochs.current or self._epochs.begin(self._loader.loader, self._loader.first)
@@ -207,8 +214,7 @@ class TrainerWork:
         # The trainer counts its batches to tell when it steps. So it gets all, but only computes the last ones.
         left_out = epoch.divider.count_micro_batches() - len(taken)
         self._scales.extend([None] * left_out + [scale for _, scale in taken])
-        if epoch.divider.is_in_order:
-            self._own_loss = 0.0
+        self._has_partial_loss |= epoch.divider.is_in_order
         batches = [batch for batch, _ in taken]
         return [batches[0]] * left_out + batches, self._count_tokens(take, taken, epoch.divider.is_in_order, device)
 
@@ -244,14 +250,19 @@ class TrainerWork:
         self.scale = scale
         if self._epochs.current is not None:
             self._epochs.current.divider.scale = scale
-        loss = step(*args, **kwargs) * (scale * (1 + self._skipped))
-        if self._own_loss is None:
-            return loss
-        # The trainer's last result has only this process's losses, whose share of the step may be larger or smaller.
-        self._own_loss = self._own_loss + loss
-        if self._scales:
-            return torch.zeros_like(loss)
-        return torch.full_like(loss, fmean(self._epochs.processes.gather_replicas(float(self._own_loss))))
+        return step(*args, **kwargs) * (scale * (1 + self._skipped))
+
+    def _average_loss_after_epoch(self, log: Callable[..., Any], loss: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        """Give the trainer's sum of losses the mean of all processes, which it takes for its logs, but not its result.
+
+        The trainer calls this after each step, and once more after an epoch. A message in each step would delay it.
+        """
+        step = self.get_step()
+        if step == self._logged_step and self._has_partial_loss:
+            self._has_partial_loss = False
+            loss.fill_(fmean(self._epochs.processes.gather_replicas(float(loss))))
+        self._logged_step = step
+        return log(loss, *args, **kwargs)
 
     def update_epoch(self) -> None:
         """Correct the fractional epoch, which the trainer computes from the batches that it has seen."""

@@ -15,7 +15,7 @@ def read_bits(value: object, averages: bool) -> int:
     if value is None:
         return 0
     if isinstance(value, bool) or not isinstance(value, int) or value not in BITS:
-        raise RecipeError(f"`bits` is one of {', '.join(map(str, BITS))}; got {value!r}", "bits=1")
+        raise RecipeError(f"`bits` is one of {', '.join(map(str, BITS))}; got {value!r}", "bits=2")
     if not averages:
         raise RecipeError(
             "`bits` fixes the code of gradients that are averaged in each step",

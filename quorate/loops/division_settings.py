@@ -52,7 +52,7 @@ def read_division(
     if used and streams:
         raise RecipeError(
             f"a stream takes whole steps, since divided ones end with a worse model, so it has no `{used[0]}`",
-            f'use "auto", or "synchronous_sgd" with `{used[0]}=True` and `bits=1`; or leave out `{used[0]}`',
+            f'use "auto", or "synchronous_sgd" with `{used[0]}=True` and `bits=2`; or leave out `{used[0]}`',
         )
     if used and not (chooses or averages):
         raise RecipeError(f"this program can't make up for a divided step, as `{used[0]}` needs", 'use "auto"')

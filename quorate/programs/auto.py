@@ -17,8 +17,8 @@ rises, by a factor of up to the square root of the number of workers (Malladi, L
 and scaling rules for adaptive gradient algorithms", NeurIPS 2022). In a user's own loop, the factor is at most 1.42,
 and `streaming_sgd` has `adaptive_rate` instead. With Adam and AdamW, it also gets a `lookahead` of one step.
 
-A script that accumulates gets one machine's steps instead, with gradients that are exact or coded; see `on_time`. It
-streams only where these would be slower than one machine, and its steps are then not divided.
+A script that accumulates gets one machine's steps instead, with gradients that are exact or coded; see `on_time`. If
+these would take longer than they save, each worker makes the whole steps alone.
 
 An optimizer that keeps its own copy of the weights would undo their averages, so it takes no local steps.
 
@@ -232,6 +232,7 @@ async def _train(
         is_timing = choice.timings is not None and not choice.timings.alone
         script.data.division.parts = 0.0 if is_timing else way.parts or 1.0
         script.data.division.is_exact = way.is_on_time
+        script.data.division.gains_nothing = way.keeps_gradients
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}
     settings["learning_rate"] = lambda step, _: boost * learning_rate(step, size)
     exchange = way.exchange(chooser.exchange, training.layout)

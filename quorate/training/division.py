@@ -57,6 +57,8 @@ class Division:
     """Whether the script has divided its batch among its processes by itself."""
     node_size: float = 1
     """The processes of a typical worker that could average their gradients; the transport sets it."""
+    is_alone: bool = False
+    """Whether each worker makes the present step alone; the transport follows `gains_nothing` between two steps."""
 
     # The script's loop sets these:
     pieces: Pieces = field(default_factory=Pieces)
@@ -77,6 +79,8 @@ class Division:
     """Those of the next steps, which are 1 in a stream; 0 until it has chosen, while they are divided exactly."""
     is_exact: bool = False
     """Whether the processes together compute exactly one machine's batch, and average their gradients."""
+    gains_nothing: bool = False
+    """Whether the exchange would take longer than it saves, so that each worker should make the whole step alone."""
     seat: tuple[int, int] | None = None
     """This process's number among those that do so, and their number, if these may change."""
     agreed: Pieces = field(default_factory=Pieces)

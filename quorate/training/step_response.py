@@ -4,7 +4,6 @@ Two twins get the same constant gradient, one of them a smaller one. The ratio o
 optimizer divides by the gradient's size. Then the second twin's gradient changes its sign for one step. The dent in
 that step is the newest gradient's share, and its decay in the next ones is the momentum. At last, the gradient
 vanishes. A third twin has a tiny constant gradient, under which the steps of some optimizers grow by themselves.
-A fourth has matrices of gradients with one strong direction, which the steps of Muon don't keep.
 """
 
 from __future__ import annotations
@@ -34,7 +33,6 @@ _FAINT = 1e-3  # the factor of the third twin's gradients, which are then as sma
 _UNEXPLAINED = 1.2  # times the growth by momentum, from which on steps grow by themselves
 _TINY = 1e-4 * _RATE  # the size of a step that has nothing to do with the rate
 _LEAST_DENT = 0.01  # that rounding does not explain
-_WEAK, _FEWEST_ROWS = 0.05, 8  # the other directions of the fourth twin's gradients, and the side that has enough
 _MOMENTA = [percent / 100 for percent in range(100)]
 _OWN_RATE = "sets its own learning rate, and keeps it"
 
@@ -49,7 +47,6 @@ class StepResponse(NamedTuple):
         normalises: Whether it divides by the size of the gradients.
         has_fixed_length: Whether its steps stay equally long when the gradients vanish.
         warms_up: Whether its steps grow by themselves, at a pace that its memory sets, as those of RAdam.
-        whitens: Whether it steps about as far in the weak directions of a matrix's gradient as in the strong ones.
     """
 
     obstacle: str = ""
@@ -58,12 +55,11 @@ class StepResponse(NamedTuple):
     normalises: bool = False
     has_fixed_length: bool = False
     warms_up: bool = False
-    whitens: bool = False
 
     @property
     def tolerance(self) -> Tolerance:
         """The settings of a stream with a clock, whose rule has its own lookahead."""
-        settings = {"has_fixed_length": self.has_fixed_length, "warms_up": self.warms_up, "whitens": self.whitens}
+        settings = {"has_fixed_length": self.has_fixed_length, "warms_up": self.warms_up}
         return Tolerance(not self.obstacle, 0.0, **settings)
 
 
@@ -136,22 +132,7 @@ def _observe(make: Callable[[], Optimizer]) -> StepResponse:
     has_fixed_length = normalises and bool(last.norm() > _KEPT_LENGTH * length)
     momentum = max(momenta)
     warms_up = _warms_up(make, momentum)
-    return StepResponse("", tuple(shares), momentum, normalises, has_fixed_length, warms_up, _whitens(make))
-
-
-def _whitens(make: Callable[[], Optimizer]) -> bool:
-    """Return whether most of some matrix's steps lies outside the one strong direction of its gradient."""
-    twin = Twin(make, _RATE)
-    starts = {}
-    for parameter, gradient in zip(twin.parameters, twin.gradients, strict=True):
-        if parameter.is_floating_point() and parameter.dim() > 1 and min(parameter.flatten(1).shape) >= _FEWEST_ROWS:
-            rows = gradient.flatten(1)
-            gradient.copy_((rows[:, :1] * rows[:1].sign() + _WEAK * rows).view_as(gradient))
-            starts[parameter] = parameter.clone()
-    for _ in range(_SETTLED // 2 if starts else 0):
-        twin.step(factor=1.0)
-    changes = [(parameter - start).flatten(1).double().cpu() for parameter, start in starts.items()]
-    return any(2 * torch.linalg.matrix_norm(each, 2) ** 2 < each.square().sum() for each in changes)
+    return StepResponse("", tuple(shares), momentum, normalises, has_fixed_length, warms_up)
 
 
 def _warms_up(make: Callable[[], Optimizer], momentum: float) -> bool:

@@ -108,13 +108,21 @@ def test_exact_gradients_give_the_plain_loss_and_take_the_time_of_their_bytes(re
 @pytest.mark.processes
 @pytest.mark.slow
 def test_auto_chooses_for_the_given_link_and_not_for_loopback(rehearse):
-    loop = rehearse(8, 4, 40, {"program": "auto"})
-    assert loop["plan"] == {"name": "synchronous_sgd", "divide": True, "bits": 1}
+    loop = rehearse(12, 4, 40, {"program": "auto"})
+    assert loop["plan"] == {"name": "synchronous_sgd", "divide": True, "bits": 2}
     assert loop["expected"]["loss"] == pytest.approx(loop["plain"]["loss"], rel=0.1)
     assert loop["expected"]["loss"] != pytest.approx(loop["plain"]["loss"], rel=1e-4)
-    # Between 1 and 2 of the 8 bits are sent, at most a sixth of a step early. Four steps take 6 bits at most.
+    # Between 2 and 3 of the 12 bits are sent, at most a sixth of a step early. Six steps take 6 bits at most.
     computing = VALIDATION + 20.5 * STEP
-    assert computing + 40 * (1 / 8 - 1 / 12) * STEP < loop["expected"]["seconds"] < computing + 15 * STEP
+    assert computing + 40 * (2 / 12 - 1 / 12) * STEP < loop["expected"]["seconds"] < computing + 15 * STEP
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_a_link_that_gains_nothing_gives_one_machines_loss_in_about_its_time(rehearse):
+    loop = rehearse(2, 4, 40, {"program": "auto"})
+    assert loop["expected"]["loss"] == pytest.approx(loop["plain"]["loss"], rel=0.02)
+    assert 0.85 < loop["speed_up"] < 1
 
 
 @pytest.mark.processes

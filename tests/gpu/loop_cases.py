@@ -441,7 +441,7 @@ def case_coded_gradients_leave_a_gpu_and_give_nearly_the_exact_steps(folder):
         return flatten(model) - start
 
     exact = run("cuda")
-    for bits, share in [(32, 1e-4), (1, 0.2)]:
+    for bits, share in [(32, 1e-4), (2, 0.2)]:
         assert (run("cuda", bits=bits) - exact).norm() < share * exact.norm()
 
 

@@ -23,6 +23,7 @@ from quorate.integrations.lightning import QuorateStrategy
 from quorate.integrations.transformers import distribute
 from tests.integrations.launch import run_cases
 from tests.loops.work.accumulating_scripts import INPUTS, TARGETS
+from tests.loops.work.division_cases import set_useless_link
 
 RANKS = 3
 ROWS = [{"inputs": inputs.float(), "labels": labels} for inputs, labels in zip(INPUTS[:90], TARGETS, strict=False)]
@@ -136,6 +137,15 @@ def require_plain_model(name, model):
 def case_averaged_gradients_give_one_machines_model(folder):
     for name, fit in SCRIPTS.items():
         require_plain_model(name, fit(folder, EXACT))
+
+
+def case_a_link_that_gains_nothing_gives_one_machines_model(folder):
+    for name in ("trainer", "lightning", "accelerate"):
+        with pytest.MonkeyPatch.context() as patch:
+            set_useless_link(patch)
+            model = SCRIPTS[name](folder, {"program": "auto"})
+        assert model.events == PLAIN[name].events, name
+        assert torch.allclose(get_weights(model), get_weights(PLAIN[name]), atol=1e-5), name
 
 
 def case_unequal_shares_are_named_and_each_process_has_one_machines_loss(folder):

@@ -128,9 +128,3 @@ def test_the_optimizer_and_the_global_generators_stay_as_they_are():
     before = copy.deepcopy(read())
     observe_steps(optimizer, Behaviour())
     torch.testing.assert_close(read(), before, rtol=0, atol=0)
-
-
-@pytest.mark.parametrize("name", ["SGD", "Adam", "RMSprop", "Adagrad", "Adafactor", "Rprop", "Muon"])
-def test_only_muon_steps_as_far_in_weak_directions_as_in_strong_ones(name):
-    optimizer = getattr(torch.optim, name)([nn.Parameter(torch.ones(40, 20))], lr=0.01)
-    assert observe_steps(optimizer, Behaviour()).whitens == (name == "Muon")

@@ -1,4 +1,4 @@
-"""Codes each step's gradients in about 1.5 bits for each weight, so that their mean arrives on time.
+"""Codes each step's gradients in about 2.5 bits for each weight, so that their mean arrives on time.
 
 The optimizer, its rate and its schedule stay as they are. So the decoded mean must act like the true one, in two ways.
 It must not lag in the few directions in which the loss is sharply curved, since a tuned rate is barely stable there.

@@ -19,8 +19,10 @@ from quorate.exchange.coded.messages import Format, Records, Section, count_byte
 from quorate.exchange.coded.rounding import Code, Exact, Normal, Uniform, rotate
 
 EXACT = 32
-BITS = (1, 2, 4, 8, EXACT)
-"""The possible bits for each entry of the bulk. The main axes and vectors add up to about one bit for each weight."""
+LEAST_BITS = 2
+"""With one bit, the bulk arrives about a step late, which costs up to a fifth of the progress at a tuned rate."""
+BITS = (LEAST_BITS, 4, 8, EXACT)
+"""The possible bits for each entry of the bulk. The main axes and vectors add about half a bit for each weight."""
 
 _BULK, _STRIPS, _PLAIN, _NUMBERS = range(4)  # the sections, in the order of `Parts`
 _WARM_UP, _WARM_UP_BITS = 6, 4  # the steps in which the axes are still unknown, and their least bits
@@ -56,16 +58,6 @@ class Piece(NamedTuple):
         if not tensor.dim() or len(tensor) == len(self.rows):
             return tensor
         return tensor[self.rows.start : self.rows.stop]
-
-
-def find_least_bits(whitens: bool) -> int:
-    """Return the fewest bits that give one machine's quality.
-
-    Args:
-        whitens: Whether the optimizer amplifies a gradient's weak directions, as Muon does. With one bit, these are
-            mostly the code's noise.
-    """
-    return 2 if whitens else 1
 
 
 def has_sparse_rows(gradient: Tensor | None) -> bool:

@@ -31,8 +31,8 @@ from torch import Tensor
 
 from quorate.exchange.coded.compiled import find_loops
 
-_ENTRIES_PER_STRIP_ENTRY = 6
-_MOST_AXES = 32  # each costs time in proportion to the size of the matrix
+_ENTRIES_PER_STRIP_ENTRY = 12
+_MOST_AXES = 16  # each costs time in proportion to the size of the matrix
 _YOUNG = 8  # steps in each of which the axes follow the mean
 _FOLLOWED_EVERY = 2  # steps, later on
 _LARGE, _LARGE_FOLLOWED_EVERY = 1 << 17, 4  # the same from a number of entries on, where it would take most of the time

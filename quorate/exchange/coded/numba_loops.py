@@ -16,8 +16,8 @@ _exact = compile_kernel()
 _ONE = np.float32(1)
 _ZERO = np.float32(0)
 _NEXT = np.uint64(1)
-_GATHER = np.uint64(0x0102_0408_1020_4080)  # see `bit_packing`
-_SPREAD = np.unpackbits(np.arange(256, dtype=np.uint8), bitorder="little").view(np.uint64)
+# The bits of a word that hold eight codes of 2 bits, two in each pair of bytes, or one in each byte.
+_PAIRS, _SINGLES = np.uint64(0x000F000F000F000F), np.uint64(0x0303030303030303)
 _TILE = 96  # rows of a product that stay in the cache
 
 
@@ -168,9 +168,12 @@ def _read_scale(record: Array) -> float:
 @_inline
 def _pack(codes: Array, words: Array, bits: int, packed: Array) -> None:
     """Pack codes as `bit_packing` does; `words` has their memory."""
-    if bits == 1:
+    if bits == 2:
         for i in range(len(words)):
-            packed[i] = words[i] * _GATHER >> np.uint64(56)
+            pairs = (words[i] | words[i] >> np.uint64(6)) & _PAIRS
+            fours = pairs | pairs >> np.uint64(12)
+            packed[2 * i] = fours
+            packed[2 * i + 1] = fours >> np.uint64(32)
     elif bits == 8:
         for i in range(len(codes)):
             packed[i] = codes[i]
@@ -185,9 +188,11 @@ def _pack(codes: Array, words: Array, bits: int, packed: Array) -> None:
 
 @_inline
 def _unpack(packed: Array, bits: int, codes: Array, words: Array) -> None:
-    if bits == 1:
+    if bits == 2:
         for i in range(len(words)):
-            words[i] = _SPREAD[packed[i]]
+            fours = np.uint64(packed[2 * i]) | np.uint64(packed[2 * i + 1]) << np.uint64(32)
+            pairs = (fours | fours << np.uint64(12)) & _PAIRS
+            words[i] = (pairs | pairs << np.uint64(6)) & _SINGLES
     elif bits == 8:
         for i in range(len(codes)):
             codes[i] = packed[i]

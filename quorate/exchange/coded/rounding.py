@@ -19,7 +19,7 @@ SCALE_BYTES = 2
 _MIXED = 32  # entries that a rotation mixes
 # The distance of 2 ** bits equally spaced levels that gives a standard normal variable the least squared error. Source:
 # Max, "Quantizing for minimum distortion", IRE Transactions on Information Theory, 1960, table 2.
-_SPACINGS = {1: 1.596, 2: 0.9957, 3: 0.5860, 4: 0.3352, 5: 0.1881}
+_SPACINGS = {2: 0.9957, 4: 0.3352, 5: 0.1881}
 # The share of the residual that joins the next unbiased message. All of it would double the noise from step to step,
 # which the sharp directions amplify: the workload `noise` of the benchmarks then ends worse.
 _UNBIASED_FEEDBACK = 0.25

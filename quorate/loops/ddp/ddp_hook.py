@@ -23,7 +23,7 @@ from quorate.engines.processes.coroutines import StartedCoroutine, interleave
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.codecs import Codec, CollectiveCodec, State
 from quorate.exchange.codecs.common.default_feedback import with_error_feedback
-from quorate.exchange.coded.buckets import BITS
+from quorate.exchange.coded.buckets import LEAST_BITS
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.named_buckets import bucket_layout, join_state, split_state
@@ -46,7 +46,7 @@ def ddp_hook(
 ) -> "DdpHook | CodedHook":
     """Return a hook that compresses DDP's gradients: `ddp_model.register_comm_hook(ddp_model, ddp_hook())`.
 
-    By default, it sends about 1.5 bits for each weight, and the optimizer and its rate stay as they are. If one rank's
+    By default, it sends about 2.5 bits for each weight, and the optimizer and its rate stay as they are. If one rank's
     gradients are not finite, all become infinite. The hook has `state_dict` and `load_state_dict`.
 
     The model, as the first argument, gives codec states and errors the names of its parameters. It may be None.
@@ -58,7 +58,7 @@ def ddp_hook(
         weights: each worker's weight in the average, identical on all workers and summing to 1; None for equal weights.
         rand: the random stream of stochastic codecs.
         scaler: the script's `GradScaler`, which gets to see infinite gradients; None searches for one.
-        bits: those of the default code for most entries: 1, 2, 4, 8 or 32. None: 1.
+        bits: those of the default code for most entries: 2, 4, 8 or 32. None: 2.
 
     Raises:
         QuorateError: if there is no such codec, or the collective can't overlap with itself; from the backward pass, a
@@ -75,7 +75,7 @@ def ddp_hook(
         tensor([[0.5000]])
     """
     if exchange is None:
-        return CodedHook(HookNode(node), weights, read_bits(bits, averages=True) or BITS[0])
+        return CodedHook(HookNode(node), weights, read_bits(bits, averages=True) or LEAST_BITS)
     if bits is not None:
         raise QuorateError("`bits` belongs to the default code, which a codec replaces", "leave out one of them")
     if isinstance(exchange, str):

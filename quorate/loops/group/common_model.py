@@ -120,6 +120,8 @@ class GroupModel:
     @property
     def weight(self) -> float | None:
         """This worker's weight in averages; None for equal weights."""
+        if any(each.record.is_apart for each in self._loops):  # an average of separate trainings may be poor
+            return float(self._model.replicas.node.rank == 0)
         if followers := self._loops[0].training.laggards.followers:  # whose models are older
             node = self._model.everyone.node
             return (node.rank not in followers) / int(node.size - len(followers))

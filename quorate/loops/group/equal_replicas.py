@@ -65,11 +65,15 @@ class EqualReplicas:
         if not self.replicas.find_different([view.sample(entries // _COMPARED | 1, entries)]):
             return
         self.due = 0
-        self.replicas.broadcast([get_local(each) for each in view.parameters])
-        self._training.optimizers.equalize(self.replicas, averages=False)
+        self.follow_rank_zero(view)
         self.draws.expect_draws()
         if self.replicas.node.rank == 0:
             warn_in_script(
                 "equal gradients have given the workers different weights, as with an optimizer that also uses its"
                 " worker's own loss or Hessian; all continue from those of rank 0 whenever that is found"
             )
+
+    def follow_rank_zero(self, view: ParametersView) -> None:
+        """Continue from the weights and the optimizer of rank 0."""
+        self.replicas.broadcast([get_local(each) for each in view.parameters])
+        self._training.optimizers.equalize(self.replicas, averages=False)

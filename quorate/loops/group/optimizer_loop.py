@@ -87,6 +87,8 @@ class StepRecord:
     skipped: int = 0
     """Those whose gradients the script has read, but not used; -1 once it has been warned of that."""
     has_updated: bool = False
+    is_apart: bool = False
+    """Whether each worker has made the last ones alone. Their models then differ if a device is not deterministic."""
     # Of the present step:
     is_scaled: bool = False
     """Whether a `GradScaler` reads its gradients."""
@@ -336,7 +338,7 @@ class OptimizerLoop:
             self.training.average = None  # until the next step, the workers stay equal
 
     def _note_gradient(self, parameter: Tensor) -> None:
-        if id(parameter) in self._positions:
+        if id(parameter) in self._positions and not self._script.division.is_alone:
             self._sender.add_gradient(self._positions[id(parameter)], self.training.weights)
             if self.training.data.bits or self._script.division.is_allowed:  # whose program may choose bits later
                 self._coded.add_gradient(self._positions[id(parameter)], self.training.weights)
@@ -423,7 +425,8 @@ class OptimizerLoop:
             # In the other programs, some workers may synchronise without the rest.
             have_all_met = self.traits.resumable_in_loop and (follows_average or record.has_synchronised)
             is_exchanging = self.node.is_exchanging
-            self.equal.compare_if_due(self._view, self.steps, have_all_met, is_exchanging, record.has_synchronised)
+            is_averaged = record.has_synchronised and not record.is_apart
+            self.equal.compare_if_due(self._view, self.steps, have_all_met, is_exchanging, is_averaged)
         if record.has_synchronised and self.traits.resumable_in_loop:  # all have got the same gradients
             with training.time_program():
                 self.equal.draws.agree()
@@ -467,6 +470,9 @@ class OptimizerLoop:
     def _announce_exchange(self, *arguments: Any) -> None:
         if self.training.data.shares_gradients:
             self._reads.view.remember_statistics()
+        elif self._script.division.gains_nothing:
+            self._cancel_trials()
+            self._reads.view.remember_statistics()
         elif self.training.data.bits and not self.keeps_gradients:
             self._cancel_trials()
             self._reads.view.remember_statistics()
@@ -487,6 +493,12 @@ class OptimizerLoop:
             self.record.has_shared = True
             self._share_gradients()
             return self._reads.view, state
+        if self._script.division.is_alone:
+            self._keep_whole_gradients()
+            return self._reads.view, state
+        if self.record.is_apart:
+            self.record.is_apart = False
+            self.equal.follow_rank_zero(self._view)
         self._gradients.weigh_by_divisors(self._number, self.equal.replicas)
         bits = self.training.data.bits
         if not bits:
@@ -496,6 +508,13 @@ class OptimizerLoop:
         else:
             self._coded.run(bits, weights)
         return self._reads.view, state
+
+    def _keep_whole_gradients(self) -> None:
+        """Send nothing to the other workers, since this one has computed the whole step."""
+        self.record.is_apart = True
+        self._cancel_trials()
+        if isinstance(self._sender, MachineGradients):
+            self._sender.average_within(self.steps, partial(self._gradients.weigh_by_divisors, self._number))
 
     def _share_gradients(self) -> None:
         """Take the parties' weighted mean of the gradients, and of the running statistics' changes."""

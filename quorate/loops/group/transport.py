@@ -34,7 +34,7 @@ from quorate.loops.group.teachers import Teachers
 from quorate.loops.group.uneven_inputs import UnevenInputs
 from quorate.loops.group.whole_saves import save_whole_files
 from quorate.loops.node.machines import describe_machines, find_machines
-from quorate.loops.node.random_streams import separate_streams
+from quorate.loops.node.random_streams import seed_streams, separate_streams
 from quorate.loops.node.replicas import Replicas
 from quorate.loops.parties.party import SHARDED, OwnData, Party
 from quorate.loops.parties.same_model import compare_ranks
@@ -281,8 +281,8 @@ class GroupTransport:
             training.data.has_same_data = self._script.has_same_data
             training.laggards.why_all_lead = self._explain_why_all_lead
             training.collectives = first.collectives  # one for all, or another optimizer's would be the script's
-        seed = self.processes.gather(torch.initial_seed() % (1 << 32) + self._seed)[0]
-        place = Place(model.replicas.node.rank, self.processes.workers, seed, shard=model.shard)
+        self._seed = self.processes.gather(torch.initial_seed() % (1 << 32) + self._seed)[0]
+        place = Place(model.replicas.node.rank, self.processes.workers, self._seed, shard=model.shard)
         return place._replace(get_speeds=lambda: first.laggards.followers)
 
     def _prepare_division(self) -> None:
@@ -302,11 +302,29 @@ class GroupTransport:
         steps = self._script.clock.read(first.steps)
         if self._last_step is not None and not self._script.clock.is_used:
             self._script.clock.outlook.work = max(0, self._last_step - steps)
+        if self._script.division.is_alone != self._script.division.gains_nothing:
+            self._change_division()
         if self.steps_locally:
             self._teachers.end_step()
         may_meet = not (is_late or first.training.is_uneven or self.passes.is_meeting)
         if self.steps_locally and steps == self._last_step and may_meet:
             self.passes.synchronize(reason="the last step")
+
+    def _change_division(self) -> None:
+        """Begin or end the steps that each worker makes alone.
+
+        With the same batches and random numbers, the workers keep the same model, which then need not be sent.
+        """
+        division = self._script.division
+        division.is_alone = division.gains_nothing
+        division.seat = None
+        number = self.model.replicas.node.rank
+        if division.is_alone:
+            machine = self._machine
+            division.seat = (0, 1) if machine is None else (machine.inside.rank, machine.inside.size)
+            number = division.seat[0]
+        rand = Rand(self._seed).fold("division", self.loops[0].steps, number, self.model.shard)
+        seed_streams(rand.seed % (1 << 32), self.model.everyone.node.device)
 
     def finish(self) -> None:
         """Pass the steps that other processes still make, and average the models."""

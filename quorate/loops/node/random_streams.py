@@ -41,6 +41,12 @@ def separate_streams(node: ProcessNode) -> Iterator[None]:
     _load_states_of_rank_zero([each for each, _ in equal], everyone)
 
 
+def seed_streams(seed: int, device: torch.device) -> None:
+    """Seed the global generators, and that of a GPU, with a number below 2^32."""
+    for generator in (*GENERATORS, get_gpu_generator(device)):
+        generator.seed(seed)
+
+
 def _load_states_of_rank_zero(generators: Sequence[Generator], everyone: Replicas) -> None:
     states = [each.read() for each in generators]
     for state in everyone.find_different(states):  # by a tree, since a ring takes a round trip for each process

@@ -25,6 +25,7 @@ DIVIDING = (
     " waits for the slowest worker"
 )
 NOT_DIVIDING = "each worker now computes whole steps, and they exchange their weight changes while they compute"
+NO_GAIN = "on these links, one machine without `federation=` would reach the same model sooner"
 MORE_PASSES = (
     "a step now takes a batch of each of {parties} parties and does the work of {gain:.1f} steps, so the run takes"
     " {passes:.1f} times as many batches as a script on the pooled data. If that script is close to overfitting, this"

@@ -8,12 +8,10 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from quorate.core.node import MAX_FULL_MESH
-from quorate.exchange.coded.buckets import divide_model, make_buckets
 from quorate.loops.group.training_loop import DistributedLoop
 from quorate.loops.rehearsal.link import Link, Traffic
 from quorate.loops.rehearsal.losses import StepLosses
@@ -21,7 +19,7 @@ from quorate.loops.rehearsal.plain import PlainRun
 from quorate.loops.script.backward import watch_backward
 from quorate.loops.script.wrappers import _count_optimizer_steps
 from quorate.loops.work.work import Work
-from quorate.programs.auto_choice.on_time import _BACKWARD, forecast_exchange
+from quorate.programs.auto_choice.on_time import _BACKWARD, forecast_exchange, measure_buckets
 from quorate.programs.auto_choice.rehearsed import Given
 from quorate.programs.auto_choice.script_links import forecast_measuring
 
@@ -72,7 +70,6 @@ class WorkerRecorder:
         self._loaded_steps = 0
         self._made = -1  # the clock's steps at the last backward pass
         self._passes: list[int] = []  # the backward passes of each step
-        self._usual_bytes: dict[int, int] = {}  # of the coded gradients, by their bits
         self._began = time.thread_time()
         self._start_seconds = 0.0 if dist.is_initialized() else link.forecast_joining()
         if measures_link:
@@ -116,7 +113,8 @@ class WorkerRecorder:
     def _begin_step(self, share: float) -> None:
         training = self._largest.training
         stream_seconds = self.given.forecasts.get(id(training), 0.0) if training.stream.is_on else None
-        self._steps.append(_Step(self._read_traffic(), share, training.data.bits, stream_seconds))
+        bits = 0 if training.data.division.is_alone else training.data.bits
+        self._steps.append(_Step(self._read_traffic(), share, bits, stream_seconds))
         self._passes.append(0)
 
     def finish(self) -> WorkerRun:
@@ -150,14 +148,11 @@ class WorkerRecorder:
         link = self._link
         layout = self._largest.layout
         like = self._largest.training.initial()
-        if bits not in self._usual_bytes:
-            shapes = [shape for _, shape, _ in layout.parameters.places]
-            meta = torch.empty(0, dtype=like.dtype, device="meta")
-            buckets = make_buckets(divide_model(shapes), bits, meta, len(shapes))
-            self._usual_bytes[bits] = sum(each.usual_bytes for each in buckets)
+        shapes = tuple(shape for _, shape, _ in layout.parameters.places)
+        usual_bytes = sum(length for _, length in measure_buckets(shapes, like.dtype, bits))
         hops = 2 * (link.machines - 1)
         length = max(1, traffic.size) * link.machines / hops
         timings = link.timings
-        timings = replace(timings, rate=timings.rate * self._usual_bytes[bits] / length)
+        timings = replace(timings, rate=timings.rate * usual_bytes / length)
         seconds = forecast_exchange(layout, like, bits, timings, backward if link.machines <= MAX_FULL_MESH else 0.0)
         return seconds + link.forecast_traffic(Traffic(0, max(0, traffic.messages - hops)))

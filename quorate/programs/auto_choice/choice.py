@@ -10,11 +10,11 @@ from statistics import median
 from quorate.core.node import MAX_FULL_MESH
 from quorate.core.trees import branch, leaf
 from quorate.exchange.codecs.identity import Identity
-from quorate.exchange.coded.buckets import find_least_bits
+from quorate.exchange.coded.buckets import LEAST_BITS
 from quorate.programs.auto_choice.division import agree_on_pieces
 from quorate.programs.auto_choice.drift import SKETCH_BYTES, Drift, Limits, longest_period
 from quorate.programs.auto_choice.on_time import forecast_exchange, list_coded_ways, pick_most_exact
-from quorate.programs.auto_choice.policy import DIFFERS, Choice, Policy
+from quorate.programs.auto_choice.policy import DIFFERS, MARGIN, Choice, Policy
 from quorate.programs.auto_choice.script_links import measure_links
 from quorate.programs.auto_choice.shards import follow_first_shard
 from quorate.programs.auto_choice.timings import (
@@ -153,9 +153,13 @@ class Chooser(Policy):
         if await self._find_least(self._may_give_one_machine_model):  # which a local step would lose for good
             longest = computing or await self._find_least(taken)
             way = Way(until=until if computing else self.node.done + 1)
-            if not self._can_afford_gradients(timings, longest) and (self._can_code or not self._must_divide):
-                way = replace(way, bits=self._least_bits)
-            if not way.bits or self._must_divide or self._can_afford_coded(timings, longest):
+            has_time = self._can_afford_gradients(timings, longest)
+            if not has_time and self._can_code:
+                way = replace(way, bits=LEAST_BITS)
+                has_time = self._can_afford_coded(timings, longest)
+            if not (has_time or self._must_divide) and await self._find_least(self._accumulates):
+                way = replace(way, keeps_gradients=True)
+            if has_time or self._must_divide or way.keeps_gradients:
                 self._begins_again = not computing
                 return replace(choice, way=way)
         if self.undoes_merges:
@@ -185,8 +189,14 @@ class Chooser(Policy):
         if self.training.script is None:
             return False
         division = self.training.script.data.division
-        accumulates = division.is_observing and division.seconds_without_warm_up > 0
-        return division.pieces.total > 1 or division.is_given or division.may_cut or accumulates
+        return division.pieces.total > 1 or division.is_given or division.may_cut or self._accumulates
+
+    @property
+    def _accumulates(self) -> bool:
+        """Whether the script's step has micro-batches that can be divided, or seems to have them."""
+        assert self.training.script is not None
+        division = self.training.script.data.division
+        return division.pieces.micro_batches > 1 or (division.is_observing and division.seconds_without_warm_up > 0)
 
     async def _find_least(self, number: float) -> float:
         """Return the least of all workers' numbers."""
@@ -206,15 +216,9 @@ class Chooser(Policy):
         """Whether the script has divided its batch itself, so that a stream would have too few samples."""
         return self.training.script is not None and self.training.script.data.division.is_given
 
-    @property
-    def _least_bits(self) -> int:
-        return find_least_bits(self.optimizer._tolerance.whitens)
-
     def _can_afford_coded(self, timings: Timings, computing: float) -> bool:
         """Return whether coded gradients take less time than a whole step."""
-        if not self._can_code:
-            return False
-        seconds = forecast_exchange(self.training.layout, self.training.initial(), self._least_bits, timings)
+        seconds = forecast_exchange(self.training.layout, self.training.initial(), LEAST_BITS, timings)
         return follow_first_shard(self.training, seconds) <= computing
 
     async def _find_first_limits(self, before: Choice, timings: Timings) -> Limits:
@@ -254,7 +258,7 @@ class Chooser(Policy):
         else:
             timings = await measure_links(node, training, timings)
         exchange = way.exchange(self.exchange, training.layout)
-        if not way.is_synchronous or way.bits or not isinstance(exchange.codec, Identity):
+        if not way.is_synchronous or way.bits or way.keeps_gradients or not isinstance(exchange.codec, Identity):
             return timings
         # Real exchanges can beat the measured rate: they begin in the backward pass, or use shared memory in place.
         seconds = min(await gather_scalar(node, training, self.node.exchange_seconds))
@@ -298,7 +302,10 @@ class Chooser(Policy):
         done = self.node.done
         workers = self._describe_workers(timings, self.optimizer._tolerance.adaptive_rate)
         on_time = self._plan_on_time(timings, workers)
-        workers = workers.divide(1)  # a stream's steps are whole; only the processes of a node divide them
+        workers = workers.divide(1)  # the steps are whole from here on; only the processes of a node divide them
+        if on_time is not None and (workers.pieces.micro_batches > 1 or not self._may_leave_steps_whole):
+            on_time = self._compare_with_one_machine(on_time, workers, last.way)
+            return await self._plan_crew(on_time, last, timings, workers, limits), timings
         if self.gpu is not None and _is_planned_stream(last):
             for link in forecast_streams(self.training, self.exchange, timings, self.gpu.seconds):
                 if STREAMED[link.is_coarse] == last.way.codec:
@@ -345,16 +352,34 @@ class Chooser(Policy):
         if self._can_code:
             is_early = not script.nodes.has_nodes and workers.size <= MAX_FULL_MESH
             ways += list_coded_ways(ways[0], training.layout, training.initial(), workers, timings, is_early)
-        return pick_most_exact([each for each in ways if not 0 < each.bits < self._least_bits])
+        return pick_most_exact(ways)
 
-    def _prefers_stream(self, on_time: Way, options: Options, last: Way) -> bool:
-        """Return whether whole steps are faster even if each counts as one; only that much of a gain is certain."""
+    @property
+    def _may_leave_steps_whole(self) -> bool:
         script = self.training.script
         assert script is not None
-        if self.undoes_merges or self._must_divide or not script.data.decides_division:
-            return False
+        return script.data.decides_division and not self._must_divide and self.node.worker.size > 1
+
+    def _compare_with_one_machine(self, divided: Way, workers: Workers, last: Way) -> Way:
+        """Return a way to divide the steps, or whole steps without an exchange if it gains nothing.
+
+        Some of the workers are never faster than both all and one. With k workers, a step computes for T / k, and
+        sends for 2 (1 - 1 / k) times the time of one message, so its time only rises or only falls with k.
+        """
+        seconds = divided.seconds
+        if last.is_equivalent_to(divided):  # whose time has been measured, if it contradicted the forecast
+            seconds = max(seconds, last.seconds)
+        is_settled = last.keeps_gradients and self.node.done > 2 * _TIMED
+        margin = DIFFERS if is_settled else MARGIN
+        if margin * seconds < workers.step_seconds or not self._may_leave_steps_whole:
+            return divided
+        way = replace(divided, keeps_gradients=True, parts=1.0, seconds=workers.step_seconds)
+        return replace(way, reason=NO_GAIN, evidence=seconds / workers.step_seconds)
+
+    def _prefers_stream(self, on_time: Way, options: Options, last: Way) -> bool:
+        """Return whether whole batches are faster than cut ones, even if each step counts as one."""
         stream = options.best_stream(inf)
-        if stream is None:
+        if stream is None or self.undoes_merges:
             return False
         # A change from one to the other takes a whole average of the models and the optimizers.
         margin = 1.0

@@ -25,6 +25,12 @@ def _describe_training(way: Way, workers: int, has_nodes: bool, data: Data) -> s
     """Return what the workers do, without any settings."""
     if workers == 1:
         return "a single worker trains"
+    if way.keeps_gradients:
+        return (
+            f"dividing the steps would gain nothing, since with the gradients, a step would take {way.evidence:.1f}"
+            f" times as long as a whole one. Each {'node' if has_nodes else 'worker'} therefore makes all steps alone,"
+            " and the first one's model counts"
+        )
     if way.streams:
         exchange = "exchange compressed weight changes while they compute"
     elif not way.is_synchronous:
@@ -48,7 +54,7 @@ def _describe_training(way: Way, workers: int, has_nodes: bool, data: Data) -> s
         return f"{who} divide each step of one machine, and {exchange}{result}"
     if way.reason == NO_GAIN:
         exchange += (
-            f". Dividing the steps would gain nothing: with the gradients, a step would take {way.evidence:.1f} times"
+            f". Cutting the batches would gain nothing: with the gradients, a step would take {way.evidence:.1f} times"
             " as long as one machine's"
         )
     return f"{who} train on different batches, and {exchange}"

@@ -20,12 +20,12 @@ _BACKWARD = 2 / 3  # of a micro-batch's time
 _HEADERS = 100  # bytes of a short message's packet, and of its acknowledgement
 _BUCKET_SECONDS = 1.5e-3  # of a worker's own calls
 _CPU_SECONDS = {EXACT: 3e-9, 8: 5e-9}  # for each weight; see `benchmarks.slow_links.coding_cost`
-_CPU_SECONDS_WITH_AXES = 12e-9
+_CPU_SECONDS_WITH_AXES = 15e-9
 
 
 @lru_cache(maxsize=2 * len(BITS))
-def _measure_buckets(shapes: tuple[torch.Size, ...], dtype: torch.dtype, bits: int) -> list[tuple[int, int]]:
-    """Return the entries and the bytes of each bucket."""
+def measure_buckets(shapes: tuple[torch.Size, ...], dtype: torch.dtype, bits: int) -> list[tuple[int, int]]:
+    """Return the entries and the usual bytes of each bucket."""
     buckets = make_buckets(divide_model(shapes), bits, torch.empty(0, dtype=dtype, device="meta"), len(shapes))
     return [(sum(piece.entries for piece in each.pieces), each.usual_bytes) for each in buckets]
 
@@ -39,7 +39,7 @@ def forecast_exchange(layout: Layout, like: Tensor, bits: int, timings: Timings,
     """
     timings = timings.for_stream()
     size = len(timings.rates)
-    buckets = _measure_buckets(tuple(shape for _, shape, _ in layout.parameters.places), like.dtype, bits)
+    buckets = measure_buckets(tuple(shape for _, shape, _ in layout.parameters.places), like.dtype, bits)
     total = max(1, layout.parameters.numel)
     coding = _BUCKET_SECONDS * len(buckets)
     if like.is_cpu:

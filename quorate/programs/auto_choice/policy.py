@@ -232,7 +232,7 @@ class Policy(ABC):
         timings = before.timings
         way = before.way
         is_due = timings is None or done >= before.speeds_due
-        as_forecast = way.uses_all and way.seconds / DIFFERS <= taken <= DIFFERS * way.seconds
+        as_forecast = way.uses_links and way.seconds / DIFFERS <= taken <= DIFFERS * way.seconds
         measures = must_measure or timings is None or (is_due and not as_forecast)
         began = node.worker.now()
         if timings is None or measures:
@@ -265,7 +265,7 @@ class Policy(ABC):
         """Return the step after which the speeds are checked; the present check has begun at the time `began`."""
         node = self.node
         seconds = _SECONDS
-        if not way.uses_all:
+        if not way.uses_links:
             spent = await gather_scalar(node.worker, self.training, node.worker.now() - began)
             seconds = min(max(seconds, spent[0] / _SHARE), _LONGEST)
         if not way.seconds:
@@ -280,7 +280,7 @@ class Policy(ABC):
         done = self.node.done
         is_low_rank = way.codec in LOW_RANK
         is_exact = way.is_exact
-        if way.alone >= 0 or (is_exact and way.reason in (NO_REASON, FINAL_LOSS)):
+        if way.alone >= 0 or way.keeps_gradients or (is_exact and way.reason in (NO_REASON, FINAL_LOSS)):
             return self.steps
         fewest = _WATCHED * max(way.period, 2 if is_exact else 4)
         if way.streams:  # whose first verdict can end it

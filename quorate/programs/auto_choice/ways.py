@@ -98,6 +98,7 @@ class Way:
         lookahead: that of `streaming_sgd`, as are `interval` and `adaptive_rate`.
         parts: those into which the workers divide a script's step; 0 if that has not been decided.
         bits: those of `quorate.exchange.coded`, if that takes the place of the codec and the collective; otherwise 0.
+        keeps_gradients: whether each worker of a script makes one machine's whole steps, and sends nothing.
     """
 
     alone: int = -1
@@ -116,6 +117,7 @@ class Way:
     adaptive_rate: bool = False
     parts: float = 0.0
     bits: int = 0
+    keeps_gradients: bool = False
 
     @classmethod
     def from_rounds(cls, rounds: Rounds, size: int, is_coarse: bool = False) -> Self:
@@ -138,6 +140,11 @@ class Way:
     def uses_all(self) -> bool:
         """Whether no worker waits."""
         return self.alone < 0 and not self.left_out
+
+    @property
+    def uses_links(self) -> bool:
+        """Whether all workers send, so that the time of their steps shows any change of a link."""
+        return self.uses_all and not self.keeps_gradients
 
     @property
     def streams(self) -> bool:
@@ -193,6 +200,7 @@ class Way:
             "interval",
             "adaptive_rate",
             "bits",
+            "keeps_gradients",
         )
         has_same_parts = max(1.0, self.parts) == max(1.0, other.parts)
         return has_same_parts and all(getattr(self, name) == getattr(other, name) for name in names)
@@ -212,8 +220,8 @@ class Way:
         """Return the strategy and its forecast as tensors, to be committed."""
         parts = _CODECS.index(self.codec), _COLLECTIVES.index(self.collective)
         of_stream = [self.lookahead, self.interval, self.adaptive_rate]
-        if self.parts > 1 or self.bits:
-            of_stream += [self.parts, self.bits]
+        if self.is_on_time or self.bits:
+            of_stream += [self.parts, self.bits, self.keeps_gradients]
         return {
             "way": torch.tensor(
                 [self.alone, self.period, *parts, self.until, self.overlap, *self.left_out], device="cpu"
@@ -227,19 +235,22 @@ class Way:
     def from_state(cls, state: Tree) -> Self:
         """Restore a strategy from committed state, with defaults for values that earlier versions did not store."""
         alone, period, codec, collective, until, *rest = leaf(state, "way").tolist()
-        forecast = [*leaf(state, "forecast").tolist(), *[0.0] * 7]
-        seconds, gain, reason, evidence, ahead, interval, adapts, parts, bits = forecast[:9]
+        forecast = [*leaf(state, "forecast").tolist(), *[0.0] * 8]
+        seconds, gain, reason, evidence, ahead, interval, adapts, parts, bits, keeps = forecast[:10]
         names, overlap = (_CODECS[codec], _COLLECTIVES[collective]), rest[0] if rest else 0
         way = cls(alone, period, *names, until, seconds, gain, overlap, tuple(rest[1:]), int(reason), evidence, ahead)
-        return replace(way, interval=int(interval) or 1, adaptive_rate=bool(adapts), parts=parts, bits=int(bits))
+        way = replace(way, interval=int(interval) or 1, adaptive_rate=bool(adapts))
+        return replace(way, parts=parts, bits=int(bits), keeps_gradients=bool(keeps))
 
     @property
     def is_on_time(self) -> bool:
-        """Whether the workers divide one machine's step, and average their gradients."""
-        return self.is_synchronous and self.parts > 1
+        """Whether each step is one machine's, and has all its gradients in time."""
+        return self.is_synchronous and (self.parts > 1 or self.keeps_gradients)
 
     def describe_plan(self) -> dict[str, Any]:
-        """Return the table of a fixed program that does the same in a script."""
+        """Return the table of a fixed program that does the same in a script; {} if only `auto` can do that."""
+        if self.keeps_gradients:
+            return {}
         plan: dict[str, Any] = {"name": "synchronous_sgd"}
         if self.streams:
             plan = {"name": "streaming_sgd", **asdict(self.rounds)}
@@ -261,6 +272,8 @@ class Way:
         reason = f"; {_REASONS[self.reason].format(self.evidence)}" if self.reason else ""
         if self.alone >= 0:
             return f"rank {self.alone} trains alone, which is forecast to reach the same loss sooner{reason}"
+        if self.keeps_gradients:
+            return f"each worker makes whole steps alone{reason}"
         program = "synchronous_sgd" if self.period == 1 else f"local_sgd, every {self.period} steps"
         overlap = "with overlap" if self.overlap else ""
         if self.streams:

@@ -40,7 +40,7 @@ PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
 _SAMPLED = 4096  # entries of a model that its checksum covers
 
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
-Bits = Literal[1, 2, 4, 8, 32]
+Bits = Literal[2, 4, 8, 32]
 """Those of coded gradients; see `quorate.exchange.coded`."""
 Seconds = Annotated[float, Field(ge=0, le=1e9)]
 Version = Annotated[int, Field(ge=-1, lt=1 << 53)]
@@ -505,7 +505,6 @@ class Term(_Header):
         noise: None unless the step has a share of the parties' noise.
         coded: None unless it has coded gradients, in place of `entries`.
         divides: Whether the worker divides one machine's steps with the others, or is finding out how.
-        whitens: Whether an optimizer of such a worker amplifies weak directions, and so needs more bits.
         step_seconds: The time of its last step without waiting, and `whole_seconds` that of an undivided one, or 0.
     """
 
@@ -544,7 +543,6 @@ class Term(_Header):
     divides: bool = False
     step_seconds: Seconds = 0.0
     whole_seconds: Seconds = 0.0
-    whitens: bool = False
 
 
 class Total(_Header):

@@ -39,7 +39,7 @@ def form(request, monkeypatch):
     use_loops(monkeypatch, request.param == "compiled")
 
 
-@pytest.mark.parametrize(("bits", "error"), [(1, 0.3634), (2, 0.1188), (3, 0.03744), (4, 0.01154)])
+@pytest.mark.parametrize(("bits", "error"), [(2, 0.1188), (4, 0.01154), (5, 0.00349)])
 def test_rounding_has_the_error_of_the_best_uniform_quantizer(bits, error):
     # Max, "Quantizing for minimum distortion", 1960, table 2. The entries are not normal before the rotation.
     values = torch.randn(400, 256) * torch.linspace(0.1, 2, 256)
@@ -65,11 +65,11 @@ def test_the_means_add_up_to_the_true_ones_and_have_their_variance(bits):
 
 def test_the_main_axes_arrive_on_time():
     left, right = torch.randn(128, 2), torch.randn(2, 96)
-    coded = CodedMean([torch.randn(128, 96)], 2, 1)
+    coded = CodedMean([torch.randn(128, 96)], 2, 2)
     for step in range(30):
         sharp = (-1) ** step * left @ right
         (mean,) = coded.average([[sharp + 0.3 * torch.randn(128, 96)] for _ in range(2)])
-    # Two hops of a plain code with one bit would deliver (2 / pi) ** 2 of it.
+    # Two hops of a plain code with 2 bits would deliver 0.88 ** 2 of it.
     assert (mean * sharp).sum() / sharp.square().sum() == pytest.approx(1, abs=0.03)
 
 
@@ -79,18 +79,18 @@ def test_unused_rows_of_an_embedding_stay_zero_and_cost_next_to_nothing():
         gradient[torch.randint(4000, (40,))] = torch.randn(40, 24)
         return [gradient]
 
-    coded = CodedMean(draw_rows(), 2, 1)
+    coded = CodedMean(draw_rows(), 2, 2)
     for _ in range(8):
         gradients = [draw_rows(), draw_rows()]
         true = find_mean(gradients)
         mean = flatten(coded.average(gradients))
         assert not mean[true == 0].any()
         assert (mean - true).norm() < 0.15 * true.norm()
-    assert 8 * coded.sent_bytes / len(true) < 0.3
+    assert 8 * coded.sent_bytes / len(true) < 0.35
 
 
 def test_a_huge_gradient_does_not_spoil_the_next_ones():
-    coded = CodedMean(draw()[0], 3, 1)
+    coded = CodedMean(draw()[0], 3, 2)
     for step in range(14):
         gradients = [[each * (1e6 if step == 8 else 1) for each in own] for own in draw()]
         mean = flatten(coded.average(gradients))
@@ -98,7 +98,7 @@ def test_a_huge_gradient_does_not_spoil_the_next_ones():
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("bits", [1, 2, 8])
+@pytest.mark.parametrize("bits", [2, 4, 8])
 def test_both_forms_decode_the_same_bits_in_a_long_run(monkeypatch, bits):
     shapes = [(70, 600), (90,), (64, 40)]
     left = torch.randn(70, 2)
@@ -127,7 +127,7 @@ def test_both_forms_decode_the_same_bits_in_a_long_run(monkeypatch, bits):
 
 
 def test_workers_whose_axes_have_come_apart_decode_the_same_again():
-    buckets = [make_buckets(divide_model([(40, 60)]), 1, torch.empty(0))[0] for _ in range(3)]
+    buckets = [make_buckets(divide_model([(40, 60)]), 2, torch.empty(0))[0] for _ in range(3)]
     owner = messages.Owner()
     are_equal = []
     for step in range(40):
@@ -148,7 +148,7 @@ def test_workers_whose_axes_have_come_apart_decode_the_same_again():
 @pytest.mark.parametrize("value", [torch.inf, torch.nan, 1e30])
 @pytest.mark.parametrize("position", [0, 1])
 def test_records_show_a_gradient_that_is_not_finite(value, position):
-    (bucket,) = make_buckets(divide_model(SHAPES[:2]), 1, torch.empty(0))
+    (bucket,) = make_buckets(divide_model(SHAPES[:2]), 2, torch.empty(0))
     (gradients,) = draw(1)
     assert messages.are_finite(bucket.format, bucket.encode(gradients.__getitem__))
     gradients[position][5] = value
@@ -157,7 +157,7 @@ def test_records_show_a_gradient_that_is_not_finite(value, position):
 
 @pytest.mark.parametrize("change", [lambda each: each[:-1], lambda each: each + b"\0", lambda each: b""])
 def test_a_message_of_a_wrong_length_is_refused(change):
-    (bucket,) = make_buckets(divide_model([(96, 64), (96,)]), 1, torch.empty(0))
+    (bucket,) = make_buckets(divide_model([(96, 64), (96,)]), 2, torch.empty(0))
     (message,) = messages.write(bucket.format, bucket.encode(draw(1)[0].__getitem__))
     with pytest.raises(messages.DamagedMessage):
         messages.Owner().average(bucket.format, [message, change(message)])
@@ -177,7 +177,7 @@ def test_a_cautious_training_ends_better_than_the_plain_one_with_fewer_steps(kin
             return (model(x @ mixing) - 3 * teacher(x @ mixing).detach()).square().sum(1).mean() / 8
 
         held_out = torch.randn(2000, 64)
-        coded = CodedMean(parameters, 4, 1 if is_coded else 32)
+        coded = CodedMean(parameters, 4, 2 if is_coded else 32)
         for _ in range(steps):
             gradients = [torch.autograd.grad(find_loss(x), parameters) for x in torch.randn(4, 16, 64)]
             for parameter, gradient in zip(parameters, coded.average(gradients), strict=True):
@@ -185,4 +185,4 @@ def test_a_cautious_training_ends_better_than_the_plain_one_with_fewer_steps(kin
             optimizer.step()
         return find_loss(held_out).item()
 
-    assert train(100, is_coded=True) < train(85, is_coded=False)
+    assert train(100, is_coded=True) < train(90, is_coded=False)

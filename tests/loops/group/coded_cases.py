@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+import itertools
 import json
 import os
 import warnings
@@ -17,6 +18,7 @@ from torch import nn
 import quorate
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.coded.in_one_process import CodedMean
+from quorate.loops.node.replicas import Replicas
 from quorate.loops.step.coded_sender import CodedSender
 from tests.integrations.launch import flatten, run_cases
 from tests.loops.transports import gather, join
@@ -83,7 +85,7 @@ def count_early_buckets(patch):
 def case_more_bits_come_nearer_to_one_machines_weights(folder):
     join()
     plain = train(build())
-    for bits, share in [(32, 1e-5), (8, 0.02), (4, 0.12), (2, 0.3), (1, 0.5)]:
+    for bits, share in [(32, 1e-5), (8, 0.02), (4, 0.12), (2, 0.3)]:
         with name_case(f"bits={bits}") as patch, count_early_buckets(patch) as counts:
             require_near(train(build(), with_bits(bits)), plain, share)
         assert counts[-4:] == [2, 2, 2, 0], counts
@@ -91,10 +93,10 @@ def case_more_bits_come_nearer_to_one_machines_weights(folder):
 
 def case_the_process_group_carries_the_buckets_if_no_connection_can_be_made(folder):
     join()
-    expected = train(build(), with_bits(1))
+    expected = train(build(), with_bits(2))
     with name_case("no connections") as patch:
         patch.setattr(ProcessNode, "_connect_owner_hops", lambda *_: None)
-        assert torch.equal(train(build(), with_bits(1)), expected)
+        assert torch.equal(train(build(), with_bits(2)), expected)
 
 
 def case_a_gradient_that_one_rank_changes_after_its_buckets_have_left_counts(folder):
@@ -128,7 +130,7 @@ def case_all_skip_the_step_in_which_one_rank_overflows(folder):
     optimizer = torch.optim.Adam(model.parameters(), 1e-3)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     moved = []
-    with quorate.distributed(model, optimizer, bits=1):
+    with quorate.distributed(model, optimizer, bits=2):
         for step in range(STEPS):
             before = flatten(model)
             factor = torch.inf if (step, rank) == (7, 1) else 1.0
@@ -157,7 +159,7 @@ def case_unused_and_sparse_gradients_and_running_statistics(folder):
     start = copy.deepcopy(model)
     dense = [each for name, each in model.named_parameters() if "table" not in name]
     optimizers = [torch.optim.SparseAdam(model.table.parameters()), torch.optim.AdamW(dense, weight_decay=0.5)]
-    with quorate.distributed(model, optimizers, bits=1):
+    with quorate.distributed(model, optimizers, bits=2):
         for step in range(STEPS):
             hidden = model.norm(model.table(torch.arange(6) * 5 + 100 * rank))
             (model.rare(hidden) if rank == 1 and step % 3 == 0 else hidden).sin().sum().backward()
@@ -171,6 +173,61 @@ def case_unused_and_sparse_gradients_and_running_statistics(folder):
     expected = (1 - 0.9**STEPS) * start.table.weight[used].mean(0)
     torch.testing.assert_close(model.norm.running_mean, expected, atol=0.02, rtol=0)
     require_same_on_all(flatten(model))
+
+
+def train_without_gain(patch, model, budgets=lambda step: 1):
+    """Return the weights, and the numbers of buckets that had been sent before each step."""
+    sent = []
+    counts = []
+    send = CodedSender.send
+    patch.setattr(CodedSender, "send", lambda *arguments: sent.append(send(*arguments)))
+    patch.setattr("quorate.programs.auto_choice.policy._FEWEST", 4)
+    patch.setattr("quorate.programs.auto_choice.policy._LONGEST", 1e-9)
+
+    def note_step(step):
+        counts.append(len(sent))
+        set_link(patch, budgets(step))
+
+    set_link(patch, budgets(0))
+    return train(model, lambda *both: quorate.distributed(*both, "auto"), steps=16, before_step=note_step), counts
+
+
+def case_workers_whose_link_gains_nothing_send_no_gradients_and_no_model(folder):
+    join()
+    with name_case("dropout") as patch:
+        averaged = []
+        patch.setattr(Replicas, "average", lambda _, tensors, weight: averaged.extend(tensors))
+        weights, counts = train_without_gain(patch, build().append(nn.Dropout(0.1)))
+    assert counts[-1] == counts[1]
+    assert not averaged
+    require_near(weights, train(build(), steps=16), 0.5)
+
+
+def case_the_first_workers_model_counts_if_the_devices_are_not_deterministic(folder):
+    rank = join()
+    found = []
+    for noise in (0.0, 0.1):
+        model = build()
+        calls = itertools.count()
+
+        def disturb(module, inputs, output, calls=calls, noise=noise):
+            return output + (noise * rank if next(calls) >= dist.get_world_size() else 0.0)
+
+        model.register_forward_hook(disturb)
+        with name_case(f"noise of {noise}") as patch:
+            found.append(train_without_gain(patch, model)[0])
+    assert torch.equal(*found)
+    require_near(found[0], train(build(), steps=16), 0.02)
+
+
+def case_the_workers_divide_their_steps_again_when_the_link_has_recovered(folder):
+    rank = join()
+    model = build()
+    model.register_forward_hook(lambda module, inputs, output: output + 1e-4 * rank)
+    with name_case("recovery") as patch:
+        weights, counts = train_without_gain(patch, model, lambda step: 1 if step < 8 else 100)
+    assert counts[1] == counts[8] < counts[-2] < counts[-1]
+    require_near(weights, train(build(), steps=16), 0.2)
 
 
 def case_the_processes_of_a_node_send_one_code(folder):
@@ -189,7 +246,7 @@ def case_auto_takes_the_bits_that_are_free_and_its_plan_repeats_the_run(folder):
     size = dist.get_world_size()
     plain = train(build())
     plans = []
-    for budget in (1e5, 300, 24):
+    for budget in (1e5, 600, 48):
         with name_case(f"a budget of {budget} bits") as patch:
             set_link(patch, budget / size)
             auto = lambda *both: quorate.distributed(*both, "auto", summary=folder / "run.json")  # noqa: E731
@@ -199,9 +256,9 @@ def case_auto_takes_the_bits_that_are_free_and_its_plan_repeats_the_run(folder):
         assert summary["speed_up"] == pytest.approx(summary["one_machine_seconds"] / summary["seconds"])
         plans.append(summary["plan"])
     assert plans[0] == {"name": "synchronous_sgd", "divide": True}
-    assert 32 > plans[1]["bits"] > plans[2]["bits"] == 1
+    assert 32 > plans[1]["bits"] > plans[2]["bits"] == 2
     repeat = lambda *both: quorate.distributed(*both, plans[2])  # noqa: E731
-    assert torch.equal(train(build(), repeat), train(build(), with_bits(1)))
+    assert torch.equal(train(build(), repeat), train(build(), with_bits(2)))
 
 
 def case_a_resumed_run_ends_near_one_machines(folder):
@@ -214,7 +271,7 @@ def case_a_resumed_run_ends_near_one_machines(folder):
             for part, state in zip((model, optimizer), torch.load(io.BytesIO(saved), weights_only=True), strict=True):
                 part.load_state_dict(state)
         file = io.BytesIO()
-        with quorate.distributed(model, optimizer, bits=1) as loop:
+        with quorate.distributed(model, optimizer, bits=2) as loop:
             for step in steps:
                 find_loss(model, step * size + dist.get_rank()).backward()
                 optimizer.step()
@@ -271,7 +328,7 @@ def case_one_process_computes_what_the_ranks_decode(folder):
     optimizer = torch.optim.SGD(parameters, 0.1)
     twin = build()
     coded = CodedMean(parameters, size, 1, order=[5, 4, 3, 2, 1, 0])
-    with quorate.distributed(model, optimizer, bits=1):
+    with quorate.distributed(model, optimizer, bits=2):
         for step in range(6):
             twin.load_state_dict(model.state_dict())
             losses = [find_loss(twin, step * size + each) for each in range(size)]

@@ -25,7 +25,7 @@ from tests.gpu import plain
 from tests.integrations.launch import run_cases
 from tests.loops.transports import gather, join, on_slow_link
 from tests.loops.work import accumulating_scripts as accumulating
-from tests.loops.work.division_cases import set_link
+from tests.loops.work.division_cases import set_link, set_useless_link
 from tests.programs.plain_streaming import train_plainly
 
 LAYOUTS = ([[0, 1], [2, 3]], [[0, 2, 3], [1]], [[0], [1, 2], [3]])
@@ -206,30 +206,15 @@ def case_the_clock_counts_all_processes_and_resumes_on_other_nodes(folder):
     assert not torch.equal(parameters_to_vector(resumed.parameters()), parameters_to_vector(model.parameters()))
 
 
-def case_a_node_divides_a_step_first_and_averages_its_gradients(folder):
-    """The link is so slow that the nodes stream. Each one's processes get its gradient, and keep one model."""
-    rank = place_on(LAYOUTS[0])
-    for loss in ("mean", "tokens"):
-        run = accumulating.Run()
-        steps = []
-
-        def note_step(*_, run=run, steps=steps):
-            steps.append((run.batches[-1], run.model.bias.grad.tolist(), run.get_weights()))
-
-        def distribute(*arguments, run=run):
-            run.optimizer.register_step_post_hook(note_step)
-            return quorate.distributed(*arguments, "auto")
-
+def case_each_node_makes_one_machines_steps_if_the_link_gains_nothing(folder):
+    for layout, loss in [(LAYOUTS[0], "mean"), (LAYOUTS[0], "tokens"), (LAYOUTS[1], "mean")]:
+        rank = place_on(layout)
+        habits = accumulating.Habits(loss=loss)
         with pytest.MonkeyPatch.context() as patch:
-            set_link(patch, 0.5)
-            accumulating.run_text(accumulating.Habits(loss=loss).write(), distribute, run)
-        streamed = list(zip(*gather(steps), strict=True))[6:]
-        assert streamed
-        for first, second, third, _ in streamed:
-            assert first[0] != second[0]
-            assert first[1:] == second[1:]
-            assert first[1] != third[1]
-        assert len(run.batches) < 0.6 * 96, rank
+            set_useless_link(patch)
+            run = accumulating.run_script(habits, partial(quorate.distributed, program="auto"))
+        accumulating.require_one_machines_model(accumulating.run_script(habits), run)
+        assert rank or 0.45 * 96 < len(run.batches) < 0.6 * 96
 
 
 def case_nodes_on_a_fast_link_get_one_machines_model(folder):

@@ -31,7 +31,7 @@ from quorate.loops.group.machine_mesh import make_machine_mesh
 from tests.integrations.launch import run_cases
 from tests.loops.group.machine_cases import place_on
 from tests.loops.transports import gather, on_slow_link
-from tests.loops.work.division_cases import set_link
+from tests.loops.work.division_cases import set_link, set_useless_link
 from tests.loops.work.scripts import STREAM
 
 ROWS = 320
@@ -191,6 +191,17 @@ def case_sharded_nodes_divide_the_steps_of_one_node(folder):
                 _, own = accumulate(script, quorate.split_work, is_inner)
         assert own < 0.8 * passes
         assert script.validate() == pytest.approx(expected, rel=1e-5)
+
+
+def case_each_sharded_node_makes_all_steps_if_the_link_gains_nothing(folder):
+    expected, passes = accumulate(Script(), iter, is_inner=False)
+    script = Script()
+    with pytest.MonkeyPatch.context() as patch:
+        set_useless_link(patch)
+        with quorate.distributed(script.model, script.optimizer, "auto"):
+            _, own = accumulate(script, quorate.split_work, is_inner=False)
+    assert own == passes
+    assert script.validate() == pytest.approx(expected, rel=1e-5)
 
 
 def case_averaged_gradients_of_shards_have_one_clock(folder):

@@ -19,11 +19,11 @@ def test_in_a_process_group(tmp_path, ranks):
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
-        ({"bits": 3}, "one of 1, 2, 4, 8, 32"),
-        ({"bits": True}, "one of 1, 2, 4, 8, 32"),
-        ({"bits": 1, "program": "auto"}, "chooses itself"),
-        ({"bits": 1, "codec": "int8"}, "replaces the codec"),
-        ({"bits": 1, "aggregator": "median"}, "replaces the codec"),
+        ({"bits": 3}, "one of 2, 4, 8, 32"),
+        ({"bits": True}, "one of 2, 4, 8, 32"),
+        ({"bits": 2, "program": "auto"}, "chooses itself"),
+        ({"bits": 2, "codec": "int8"}, "replaces the codec"),
+        ({"bits": 2, "aggregator": "median"}, "replaces the codec"),
         ({"summary": "."}, "path of a file"),
     ],
 )

@@ -26,7 +26,6 @@ from tests.loops.work.accumulating_scripts import (
     Habits,
     Run,
     require_one_machines_model,
-    require_one_machines_schedule,
     run_script,
     run_text,
 )
@@ -77,6 +76,12 @@ def set_link(patch, bits):
     patch.setattr("quorate.loops.work.step_times.StepTimes.fixed_share", 0.0)
 
 
+def set_useless_link(patch):
+    """Let `auto` find a link that gains nothing. Its first step is exact, so that all weights can be compared."""
+    set_link(patch, 1e-3)
+    patch.setattr(choice, "LEAST_BITS", 32)
+
+
 def list_drawn():
     return [(seed, Habits.draw(seed)) for seed in range(*map(int, os.environ["SEEDS"].split()))]
 
@@ -93,7 +98,7 @@ def case_averaged_gradients_give_one_machines_weights_and_rates(folder):
                 assert len(run.batches) <= len(plain.batches) * own / habits.count + 3 * habits.count + 12
 
 
-def case_auto_divides_on_a_fast_link_and_streams_whole_steps_if_that_gains_nothing(folder):
+def case_auto_divides_on_a_fast_link_and_makes_whole_steps_if_that_gains_nothing(folder):
     join()
     size = dist.get_world_size()
     for bits, count in [(1e6, 2 * size), (1e6, size + 1), (1, 2 * size)]:
@@ -101,14 +106,26 @@ def case_auto_divides_on_a_fast_link_and_streams_whole_steps_if_that_gains_nothi
         plain = run_script(habits)
         with name_case(f"{count} micro-batches at {bits} bits") as patch:
             set_link(patch, bits)
+            patch.setattr(choice, "LEAST_BITS", 32)
             run, log = run_with_log(habits.write(), partial(quorate.distributed, program="auto"))
         if bits == 1:
-            assert "Dividing the steps would gain nothing" in log, log
-            require_one_machines_schedule(plain, run)
+            assert "dividing the steps would gain nothing" in log, log
+            require_one_machines_model(plain, run)
         else:
             assert "which gives one machine's model" in log, log
             assert len(run.batches) < 2 * len(plain.batches) / count + 2 * count, log
             require_one_machines_model(run_text(habits.write()), run)
+
+
+def case_whole_steps_without_an_exchange_give_one_machines_weights_and_rates(folder):
+    join()
+    for seed, habits in list_drawn():
+        if habits.clips == "each batch" or habits.cadence == "from zero":
+            continue  # the first read of the gradients follows a single batch, so the first steps are local ones
+        with name_case(f"seed {seed}: {habits}") as patch:
+            set_useless_link(patch)
+            run = run_script(habits, partial(quorate.distributed, program="auto"))
+            require_one_machines_model(run_script(habits), run)
 
 
 def list_plans(text, first_seconds, exchanging, **settings):
@@ -153,13 +170,13 @@ def case_a_slow_first_batch_does_not_change_the_plans_of_auto(folder):
         (single, 2000, True),
         (single.replace("split(", "iter("), 2000, True),
         (single.replace("split(", "iter("), 10, True),
-        (write_loop(backward), 2000, True),
+        (write_loop(backward), 2000, False),
         (write_loop(backward), 10, False),
     ]:
         even = list_plans(text, 100, exchanging)
         assert list_plans(text, 40_000, exchanging) == even, (text, even)
         assert (even[0][1] > 1) == begins_locally, even
-        assert (even[-1][1] > 1) == (exchanging > 100), even
+        assert (even[-1][1] > 1) == (begins_locally and exchanging > 100), even
     # A batch that may be cut keeps one machine's model until the second step has shown its time.
     even, slow = (list_plans(single, each, 2000, cut_batches=True) for each in (100, 40_000))
     assert slow[:2] == [(0, 1, "", 0.0), (1, *even[0][1:])], slow

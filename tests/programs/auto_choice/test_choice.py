@@ -60,20 +60,14 @@ def test_the_time_of_a_first_step_does_not_decide_the_start(monkeypatch, undoes_
     assert slow.way.codec == ("int4" if undoes_merges else "int2")
 
 
-@pytest.mark.parametrize(("seconds", "streams", "bits"), [(0.01, True, 0), (1.9, False, 1), (2.0, False, 0)])
+@pytest.mark.parametrize(("seconds", "streams", "bits"), [(0.01, True, 0), (1.9, False, 2), (2.0, False, 0)])
 def test_the_later_micro_batches_of_a_first_step_decide_the_start(monkeypatch, seconds, streams, bits):
     division = Division(seconds_without_warm_up=seconds, may_cut=True)
     way = begin(monkeypatch, 1.0, 100.0, has_stepped=False, division=division).way
     assert (way.streams, way.bits, way.until) == (streams, bits, 103)
 
 
-@pytest.mark.parametrize(("whitens", "bits"), [(False, 1), (True, 2)])
-def test_an_optimizer_that_amplifies_weak_directions_gets_two_bits(monkeypatch, whitens, bits):
-    response = StepResponse(newest_shares=(0.1,), momentum=0.9, whitens=whitens)
-    assert begin(monkeypatch, 9.0, 2.0, division=Division(is_given=True), response=response).way.bits == bits
-
-
-@pytest.mark.parametrize(("second", "bits"), [(0.001, 1), (1.0, 1), (100.0, 0)])
+@pytest.mark.parametrize(("second", "bits"), [(0.001, 2), (1.0, 2), (100.0, 0)])
 def test_a_script_that_has_divided_its_batch_is_exact_until_the_second_step_is_timed(monkeypatch, second, bits):
     chooser = prepare_start(monkeypatch, 9.0, 100.0, division=Division(is_given=True))
     chooser.node.time_next_gradient = Answers(100.0, second)

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from statistics import median
 from typing import NamedTuple
 
-from quorate.exchange.coded.buckets import BITS, find_least_bits
+from quorate.exchange.coded.buckets import BITS, LEAST_BITS
 from quorate.loops.federation.parties.terms import SIDE_BITS
 from quorate.programs.rounds.messages import Term
 
@@ -42,12 +42,13 @@ class DivisionWatch:
         self.bits = bits
         """Those that the gradients should have."""
         self._may_choose = may_choose
-        self._least = BITS[0]
         self._timed: deque[_Timed] = deque(maxlen=_KEPT)
         self._steps = 0
         self._last = (-1, 0.0)  # a step of the run, and the time of its first sum
         self.obstacle = ""
-        """Why the workers should take whole steps instead."""
+        """Why the workers must take whole steps instead."""
+        self.lost_time = ""
+        """A comparison of the times, if one machine alone would be faster."""
 
     def add(self, terms: Collection[Term], now: float) -> None:
         """Take the terms of a sum."""
@@ -57,9 +58,6 @@ class DivisionWatch:
             return
         self._last = (step, now)
         self._steps += 1
-        self._least = find_least_bits(any(each.whitens for each in terms))
-        if self._may_choose:
-            self.bits = max(self.bits, self._least)
         if not any(each.divides for each in terms):
             self.obstacle = "the script's steps can't be divided"
         alone = [each.whole_seconds for each in terms if each.whole_seconds]
@@ -70,19 +68,19 @@ class DivisionWatch:
             self._judge(_Timed(*map(median, zip(*self._timed, strict=True))))
 
     def _judge(self, usual: _Timed) -> None:
-        has_fewer_bits = self._may_choose and self.bits > self._least
+        has_fewer_bits = self._may_choose and self.bits > LEAST_BITS
         is_slower = (usual.seconds - usual.alone) * len(self._timed) > _MOST_LOST * usual.alone
         if is_slower and not has_fewer_bits:
-            self.obstacle = f"a divided step takes {usual.seconds:.3g} s, and one machine's {usual.alone:.3g} s"
+            self.lost_time = f"a divided step takes {usual.seconds:.3g} s, and one machine's {usual.alone:.3g} s"
         elif self._may_choose and (is_slower or self._steps % _CHOSEN_EVERY == 0):
-            self.bits = self._least if is_slower else self._choose_bits(usual)
+            self.bits = LEAST_BITS if is_slower else self._choose_bits(usual)
 
     def _choose_bits(self, usual: _Timed) -> int:
         """Return the most bits that cost no noticeable time."""
         seconds_of_bit = max(0.0, usual.seconds - usual.own) / (self.bits + SIDE_BITS)
-        chosen = self._least
-        for bits in BITS[BITS.index(chosen) :]:
+        chosen = LEAST_BITS
+        for bits in BITS:
             share = 2 * _FREE if bits == self.bits else _FREE
-            if (bits - self._least) * seconds_of_bit <= share * usual.own:
+            if (bits - LEAST_BITS) * seconds_of_bit <= share * usual.own:
                 chosen = bits
         return chosen

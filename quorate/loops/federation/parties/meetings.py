@@ -13,7 +13,7 @@ from torch import Tensor
 
 from quorate.core.messages import Message
 from quorate.core.trees import Tree, leaf
-from quorate.exchange.coded.buckets import BITS
+from quorate.exchange.coded.buckets import LEAST_BITS
 from quorate.exchange.coded.messages import Owner
 from quorate.loops.federation.parties import coded, terms
 from quorate.loops.federation.parties.adder import Adder, Received, Sum
@@ -111,7 +111,7 @@ class Meetings:
         self._has_masks = bool(method.summed)
         self._bits = bits  # of the roll
         self._chooses_bits = bits is None and not self._has_masks
-        self.division = DivisionWatch(bits or BITS[0], self._chooses_bits)
+        self.division = DivisionWatch(bits or LEAST_BITS, self._chooses_bits)
         """Judges the roll's steps while the pace `divides`."""
         self._pooling = Pooling(host, adder, self._has_masks)
         self._positions: dict[int, tuple[int, int]] = {}  # of each worker's last term

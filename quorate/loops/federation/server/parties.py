@@ -15,7 +15,7 @@ from quorate.loops.federation.parties.quorum import LostQuorum
 from quorate.loops.federation.parties.terms import describe_terms, wants_exact
 from quorate.loops.federation.server.guarded import GuardedServer
 from quorate.loops.federation.setup import Setup
-from quorate.loops.parties.party import ALIKE, DIVIDING, NOT_DIVIDING
+from quorate.loops.parties.party import ALIKE, DIVIDING, NO_GAIN, NOT_DIVIDING
 from quorate.programs.local_steps.skew import NO_ROOM
 from quorate.programs.rounds.choice import Chooser
 from quorate.programs.rounds.member import Member
@@ -77,6 +77,7 @@ class PartiesServer(GuardedServer):
         self._meetings: Meetings | None = None
         self._is_ended_by_party = False
         self._has_told_of_room = False
+        self._has_told_of_time = False
         self._sharing = describe_terms(setup)
         self._always_shares = setup.settings.always_shares
         self._may_divide = setup.settings.may_divide
@@ -282,6 +283,9 @@ class PartiesServer(GuardedServer):
         self.record.pace = pace.model_copy(update={"boost": self._parties.gain})
         if pace.divides:
             obstacle = self._parties.division.obstacle if self._can_all_share else "a worker can't share gradients"
+            if self._parties.division.lost_time and not self._has_told_of_time:
+                self._has_told_of_time = True
+                self._observer.log(f"step {self.record.step}: {self._parties.division.lost_time}; {NO_GAIN}")
             if may_change and obstacle:
                 self._observer.log(f"step {self.record.step}: {NOT_DIVIDING}, since {obstacle}")
                 self._change_pace(Chooser(self._method).choose_first().model_copy(update={"has_divided": True}))

@@ -202,7 +202,6 @@ class FederatedParty(ServerSums):
             "are_alike": are_alike,
             "gain": round(min(LARGEST_BOOST, gain), 2),
             "divides": division.gives_one_machine_step,
-            "whitens": any(each.whitens for each in self.party.responses),
             "whole_seconds": division.whole_seconds * division.pieces.find_time_share(1),
         }
 

@@ -86,7 +86,7 @@ def require_one_machines_quality(runs):
     assert runs[0].loss == pytest.approx(train_alone().loss, rel=0.05)
 
 
-@pytest.mark.parametrize(("budget", "bits"), [(32, [1]), pytest.param(2000, [1, 4, 8], marks=SLOW), (1e5, [1, 32])])
+@pytest.mark.parametrize(("budget", "bits"), [(48, [2]), pytest.param(2000, [2, 8], marks=SLOW), (1e5, [2, 32])])
 def test_auto_takes_one_machines_steps_with_the_bits_that_are_free(world, budget, bits):
     machines = start(world, budget=budget)
     runs = world.run()
@@ -163,16 +163,19 @@ def test_all_decode_the_same_gradients_after_a_new_roll(world, event):
 
 
 @pytest.mark.filterwarnings("ignore:.*is skipped at times")
-@pytest.mark.parametrize(
-    ("arguments", "reason"), [({"budget": 1}, "and one machine's 6 s"), ({"has_own_count": True}, "can't be divided")]
-)
-def test_auto_streams_whole_steps_if_divided_ones_gain_nothing(world, arguments, reason):
-    start(world, **arguments)
+def test_auto_streams_whole_steps_if_they_cant_be_divided(world):
+    start(world, has_own_count=True)
     runs = world.run(until=1e4)
-    assert sum(reason in each for each in world.lines) == 1
+    assert sum("can't be divided" in each for each in world.lines) == 1
     assert not world.rounds[-1].pace.shares_gradients
     for run in runs:
         assert {len(each.batches) for step, each in run.steps.items() if step > 16} == {COUNT}
+
+
+def test_auto_keeps_one_machines_model_on_a_link_that_gains_nothing_and_says_so(world):
+    start(world, budget=1)
+    require_one_machines_quality(world.run(until=1e4))
+    assert sum("and one machine's 6 s" in each for each in world.lines) == 1
 
 
 @SLOW
@@ -226,7 +229,7 @@ def test_the_server_refuses_a_format_that_is_larger_than_the_model(world):
     ("program", "settings", "message"),
     [
         ("auto", {"bits": 2}, "averaged in each step"),
-        ("synchronous_sgd", {"bits": 3}, "one of 1, 2, 4, 8, 32"),
+        ("synchronous_sgd", {"bits": 3}, "one of 2, 4, 8, 32"),
         ("synchronous_sgd", {"bits": 2, "samples": 10}, "with `samples`"),
         ("synchronous_sgd", {"bits": 2, "secure_aggregation": True, "workers": 3}, "with `secure_aggregation`"),
     ],
