@@ -102,7 +102,7 @@ def case_auto_divides_on_a_fast_link_and_makes_whole_steps_if_that_gains_nothing
     join()
     size = dist.get_world_size()
     for bits, count in [(1e6, 2 * size), (1e6, size + 1), (1, 2 * size)]:
-        habits = Habits(count=count, length=6 * count, optimizer="AdamW", clips="the step", loader="own generator")
+        habits = Habits(count=count, length=6 * count, clips="the step", loader="own generator")
         plain = run_script(habits)
         with name_case(f"{count} micro-batches at {bits} bits") as patch:
             set_link(patch, bits)
@@ -110,11 +110,10 @@ def case_auto_divides_on_a_fast_link_and_makes_whole_steps_if_that_gains_nothing
             run, log = run_with_log(habits.write(), partial(quorate.distributed, program="auto"))
         if bits == 1:
             assert "dividing the steps would gain nothing" in log, log
-            require_one_machines_model(plain, run)
         else:
             assert "which gives one machine's model" in log, log
             assert len(run.batches) < 2 * len(plain.batches) / count + 2 * count, log
-            require_one_machines_model(run_text(habits.write()), run)
+        require_one_machines_model(plain, run)
 
 
 def case_whole_steps_without_an_exchange_give_one_machines_weights_and_rates(folder):
