@@ -81,6 +81,7 @@ CASES = {
         table="models of 5 million parameters",
     ),
     "half-rate": Case("half the rate", rate=0.5, **_COUNTED),
+    "tenth-rate": Case("a tenth of the rate", rate=0.1, **_COUNTED),
     "twice-rate": Case("twice the rate", rate=2.0, **_COUNTED),
     "batch": Case("eight times the batch", batch=8, **_COUNTED),
 }

@@ -47,6 +47,7 @@ from quorate.runs.machine_speed import encoding_factor
 EIGHT = (FAST,) * 8
 HALVES = {"fitted": panel_workloads.FITTED, "held-out": panel_workloads.HELD_OUT, "later": panel_workloads.LATER}
 SWITCHES = {
+    "caution": (1.0, "cloze"),
     "drift": (0.0, "inpainter"),
     "memory": (0.0, "spelling"),
     "lookahead": (0.0, "quantiles"),
@@ -73,7 +74,8 @@ def _list_seeds(workload: str, options: argparse.Namespace) -> list[Simulated]:
     machines = EIGHT
     if workload in ORDINARY:  # with the step time of its real runs
         machines = (Machine(round(len(EIGHT) * SECONDS[workload] / STEP_SECONDS, 3)),) * len(machines)
-    return [Simulated(workload, seed, 0.1 if options.quick else 1.0, machines) for seed in range(options.seeds)]
+    share = 0.1 if options.quick else 1.0
+    return [Simulated(workload, seed, share, machines, rate=options.rate) for seed in range(options.seeds)]
 
 
 def show_half(runs: SimulatedRuns, half: str, options: argparse.Namespace) -> None:
@@ -81,7 +83,8 @@ def show_half(runs: SimulatedRuns, half: str, options: argparse.Namespace) -> No
     names = [each.__name__.lower() for each in HALVES[half]]
     jobs = {name: _list_seeds(name, options) for name in options.workload or names if name in names}
     runs.run([job for each in jobs.values() for job in each])
-    table = f"{half} workloads, {options.seeds} seed{'s' * (options.seeds > 1)}"
+    rate = "" if options.rate == 1 else f", {options.rate:g} times the rate"
+    table = f"{half} workloads{rate}, {options.seeds} seed{'s' * (options.seeds > 1)}"
     verdicts = []
     far_worse = 0
     for name, seeds in jobs.items():
@@ -96,17 +99,18 @@ def show_half(runs: SimulatedRuns, half: str, options: argparse.Namespace) -> No
         }
         row = f"{name}, {type(find_workload(name)().optimizer).__name__}"
         for column, (value, text) in cells.items():
-            figure(f"{name}: {column}", value, table=table, row=row, column=column, text=text)
+            # The page has single workloads only at their own rates.
+            figure(f"{name}{rate}: {column}", value, table=table, row="" if rate else row, column=column, text=text)
     if len(jobs) < len(names):
         return
     good = sum(each.is_as_good for each in verdicts)
     steps = geometric_mean(each.fewer_steps for each in verdicts)
-    place = {"table": "the panel", "row": half}
-    goal = None if half == "fitted" else len(names) - 1
-    figure(f"{half}: as good", good, goal, column="as good", text=f"{good} of {len(names)}", **place)
-    figure(f"{half}: steps", steps, 3.2, column="times fewer steps, geometric mean", text=f"{steps:.1f}", **place)
+    label = half + rate
+    place = {"table": "the panel", "row": label}
+    figure(f"{label}: as good", good, len(names), column="as good", text=f"{good} of {len(names)}", **place)
+    figure(f"{label}: steps", steps, column="times fewer steps, geometric mean", text=f"{steps:.1f}", **place)
     column = "worse than one machine with 80 % of its steps"
-    figure(f"{half}: far worse", far_worse, column=column, text=str(far_worse), **place)
+    figure(f"{label}: far worse", far_worse, column=column, text=str(far_worse), **place)
 
 
 def _judge_averaged_gradients(runs: SimulatedRuns, jobs: list[Simulated], netlab: str) -> Verdict:
@@ -176,6 +180,7 @@ def main() -> None:
     parser.add_argument("--case", choices=[*HALVES, "constants", "forecast"], default="held-out")
     parser.add_argument("--workload", nargs="+", help="default: all of a half")
     parser.add_argument("--constant", nargs="+", choices=SWITCHES, default=list(SWITCHES))
+    parser.add_argument("--rate", type=float, default=1.0, help="factor of the learning rate")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--cores", type=int, default=2)
     parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")

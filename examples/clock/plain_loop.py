@@ -28,7 +28,7 @@ def train(
     clock = 0.0
     step = 0
     while clock < steps:
-        risk = min(1.0, correlation + 0.38 * sqrt(AGE) / cbrt(step + 1))
+        risk = min(1.0, 1.5 * (correlation + 0.38 * sqrt(AGE) / cbrt(step + 1)))
         gain = 1 / sqrt(1 / workers**2 + (1 - 1 / workers**2) * risk**2)
         stretch = 1 + (1 - 0.9**step) / (AGE * gain)
 

@@ -100,7 +100,7 @@ def test_the_coarse_codec_ages_changes_by_a_quarter():
 
 def test_the_forecast_correlation_grows_with_the_age_up_to_one():
     for age, correlation in ((1.5, 0.08), (64, 0.32), (1e6, 1.0)):  # (64 / 2) ** 0.4 is 4
-        risk = min(1, correlation + 0.38 * age**0.5 / 301 ** (1 / 3))
+        risk = min(1, 1.5 * (correlation + 0.38 * age**0.5 / 301 ** (1 / 3)))
         assert forecast_boost(5, age) == pytest.approx((1 / 25 + 24 / 25 * risk**2) ** -0.5)
 
 

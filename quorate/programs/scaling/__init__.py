@@ -10,7 +10,7 @@ and the clock counts g steps. With a clock, each round and step uses these equat
     agreement     A = | mean of the n changes, each divided by its length |^2
     correlation   c <- 0.8 * c + 0.2 * clip((n * A - 1) / (n - 1) / fidelity, 0, 1), from c = 1
     age           a = fragments * interval / 2 + overlap
-    risk          x = min(1, c + 0.38 * sqrt(a) / cbrt(t)), in the workers' step t = 1, 2, ...
+    risk          x = min(1, 1.5 * (c + 0.38 * sqrt(a) / cbrt(t))), in the workers' step t = 1, 2, ...
     worth         w = the sum over the workers of speed / (1 + (x * lag)^2), which is n for equal ones
     gain          g = 1 / sqrt(1 / w^2 + (1 - 1 / w^2) * x^2)
     stretch       s = 1 + (1 - 0.9^(t - 1)) / (a * g)
@@ -18,7 +18,8 @@ and the clock counts g steps. With a clock, each round and step uses these equat
 The correlation is the share of a change that all workers have in common. It is high early, with large batches, and
 when the model oscillates. The codec's error hides a part of it, which `fidelity` puts back. The second term of the risk
 stands for what no round can show: the workers' models drift apart with the root of the age, and a young model bears
-little of that. The gain is a smooth minimum of two limits: w, where the noise is one machine's again, and 1 / x.
+little of that. The factor of 1.5 leaves room for a tuned rate, which is barely stable on one machine. The gain is a
+smooth minimum of two limits: w, where the noise is one machine's again, and 1 / x.
 
 A worker's own steps are g s times as long as the script's, and the mean change is divided by s. So gradients are
 computed one machine's step ahead of the common model, which damps an oscillation. That lookahead builds

@@ -21,6 +21,7 @@ class Constants:
     Args:
         memory: The share of the correlation that a round keeps. `spelling` ends worse without it.
         drift: The risk of a change that is one step old, in the first step. Without it, `inpainter` ends worse.
+        caution: The factor of the whole risk. A tuned rate is barely stable, so `cloze` ends worse without it.
         lookahead: The steps of one machine by which gradients are computed ahead. `quantiles` ends worse without.
         newest_share: The most that one gradient may contribute to a step at once. `strips` ends worse with more.
         momentum: The decay of the rest of such a step; that of Adam's default, on which all others were fitted.
@@ -35,6 +36,7 @@ class Constants:
 
     memory: float = 0.8
     drift: float = 0.38
+    caution: float = 1.5
     lookahead: float = 1.0
     newest_share: float = 1 / 7
     momentum: float = 0.9

@@ -108,7 +108,8 @@ def find_drift_age(age: float, processes: float) -> float:
 
 def find_risk(correlation: float, age: float, steps: float) -> float:
     """Return the risk of the step that follows a number of steps."""
-    return min(1.0, correlation + constants.FITTED.drift * sqrt(age) / cbrt(steps + 1))
+    fitted = constants.FITTED
+    return min(1.0, fitted.caution * (correlation + fitted.drift * sqrt(age) / cbrt(steps + 1)))
 
 
 def find_gain(risk: float, worth: float) -> float:
@@ -211,7 +212,7 @@ def assume_boost(boost: float, conditions: Conditions) -> State:
     state = State(ceiling=Ceiling(boost)) if boost < 1 else State()
     if conditions.efforts:
         counted = constants.FITTED.fixed_length if conditions.has_fixed_length else 1.0
-        return state._replace(correlation=1 / (counted * max(1.0, boost)))
+        return state._replace(correlation=1 / (constants.FITTED.caution * counted * max(1.0, boost)))
     return state._replace(agreement=min(1.0, boost ** (-1 / without_clock.get_power(conditions.has_fixed_length))))
 
 

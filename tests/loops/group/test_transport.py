@@ -328,7 +328,7 @@ def test_averaged_gradients_raise_the_rate_while_the_clock_runs(capsys, monkeypa
         return worker.x
 
     # The gradients are orthogonal, so the correlation falls from 1 to 0.8. A young model would add to that risk.
-    monkeypatch.setattr(constants, "FITTED", constants.Constants(drift=0))
+    monkeypatch.setattr(constants, "FITTED", constants.Constants(drift=0, caution=1))
     boost = (1 / 4 + 3 / 4 * 0.8**2) ** (-0.75 / 2) if is_running else 1
     assert run_workers(script, optimizer=WITH_MOMENTUM) == pytest.approx([-0.5 * boost] * 2)
     assert capsys.readouterr().err.count("act like a larger batch") == 1

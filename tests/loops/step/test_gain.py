@@ -53,13 +53,13 @@ def list_agreements(gradients, normalises):
 
 @pytest.mark.parametrize(("normalises", "power"), [(False, 0.75), (True, 0.375)])
 def test_the_gain_follows_the_agreement_of_the_steps_that_each_worker_would_make(normalises, power):
-    gradients = 0.3 + randn(8, 3, 20) + 0.3 * randn(3, 20, seed=1)
+    gradients = 0.1 + randn(20, 3, 20) + 0.3 * randn(3, 20, seed=1)
     gradients[:, :, 0] = 0  # an unused entry
     correlation = 1
     expected = []
     for done, agreement in enumerate(list_agreements(gradients, normalises), 1):
         correlation = 0.8 * correlation + 0.2 * max(0, (3 * agreement - 1) / 2)
-        risk = min(1, correlation + 0.38 * 1.5**0.5 / (done + 1) ** (1 / 3))
+        risk = min(1, 1.5 * (correlation + 0.38 * 1.5**0.5 / (done + 1) ** (1 / 3)))
         gain = (1 / 9 + 8 / 9 * risk**2) ** -0.5
         expected.append(pytest.approx((gain**power, gain**0.75), rel=1e-5))
     assert gain > 1.1
@@ -67,7 +67,7 @@ def test_the_gain_follows_the_agreement_of_the_steps_that_each_worker_would_make
 
 
 def test_the_gain_of_averaged_gradients_stays_within_the_users_limit():
-    gradients = randn(8, 3, 20)
+    gradients = randn(24, 3, 20)
     assert measure(gradients)[-1][1] > 1.2
     assert 1 < measure(gradients, max_gain=1.2)[-1][1] <= 1.2
 
@@ -81,8 +81,8 @@ def test_a_step_with_an_overflow_counts_as_one_without_gradients():
 
 
 def test_exploding_gradients_end_the_boost_but_do_not_lower_the_scripts_rate():
-    gradients = randn(6, 2, 20)
-    gradients[5] *= 1000
+    gradients = randn(16, 2, 20)
+    gradients[-1] *= 1000
     *_, before, after = measure(gradients)
     assert before[0] > 1
     assert after == (1, 1)

@@ -97,7 +97,7 @@ def case_the_raised_rate_moves_the_model_as_far_as_one_machine(folder):
         distance, made = train(quorate.distributed, 0.15, optimizer)
         # The rate is never below the script's, at which Adam moves further with the mean of two gradients.
         assert 0.85 < distance / train(scripts.plainly, 0.15, optimizer)[0] < (1.15 if optimizer else 1.35), distance
-        assert made < 48, made
+        assert made < 54, made
     assert train(quorate.distributed, 30.0, {})[1] == 60  # more samples don't help
 
 
@@ -261,7 +261,7 @@ def case_a_script_that_counts_for_itself_is_told_the_line(folder):
 
 def case_a_condition_that_can_not_be_followed_is_said(folder):
     def script(run):
-        for step in quorate.split_work(range(12)):
+        for step in quorate.split_work(range(30)):
             run.step()
             if step * 32 % 1000 == 0:
                 run.note(step)

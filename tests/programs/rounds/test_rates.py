@@ -61,7 +61,7 @@ def test_weights_stay_without_an_adaptive_clock_or_if_all_data_must_count(settin
     assert rates.weigh(UNEQUAL, {}) == UNEQUAL
 
 
-RESTARTED = (1 / 16 + 15 / 16 * (1 / 4 + 0.38 * 1.5**0.5 / 11 ** (1 / 3)) ** 2) ** -0.5  # from a correlation of 1 / 4
+RESTARTED = (1 / 16 + 15 / 16 * (1 / 4 + 1.5 * 0.38 * 1.5**0.5 / 11 ** (1 / 3)) ** 2) ** -0.5  # from a risk of 1 / 4
 
 
 @pytest.mark.parametrize(

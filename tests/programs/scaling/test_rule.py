@@ -35,7 +35,7 @@ def test_the_factors_of_equal_workers_are_those_of_the_equations(workers, fragme
         state = update(state, conditions, 0, Measured(agreement, 1.0), 0.0)
         latest = min(1, max(0, (workers * agreement - 1) / (workers - 1) / 0.58))
         correlation = 0.8 * correlation + 0.2 * latest
-        risk = min(1, correlation + 0.38 * age**0.5 / (step + 1) ** (1 / 3))
+        risk = min(1, 1.5 * (correlation + 0.38 * age**0.5 / (step + 1) ** (1 / 3)))
         gain = compute_gain(risk, workers)
         found = decide(state, conditions._replace(steps=step))
         assert found[:4] == pytest.approx((gain, 1 + (1 - 0.9**step) / (age * gain), workers, risk))
@@ -46,7 +46,7 @@ def test_the_factors_of_equal_workers_are_those_of_the_equations(workers, fragme
 def test_the_factors_of_nodes_are_those_of_the_equations(processes, fragments):
     conditions = with_clock(len(processes), fragments, steps=124, processes=processes)
     age = 2 + (fragments / 2 + 1 - 2) * len(processes) / sum(processes)
-    risk = 0.05 + 0.38 * age**0.5 / 5
+    risk = 1.5 * (0.05 + 0.38 * age**0.5 / 5)
     found = decide(State(correlation=0.05), conditions)
     assert (found.boost, found.worth, found.risk) == pytest.approx(
         (compute_gain(risk, sum(processes)), sum(processes), risk)
@@ -72,17 +72,17 @@ def test_the_gain_is_between_one_and_the_number_of_workers():
 def test_with_very_rare_averages_the_rate_rises_only_after_many_cycles():
     noise = State(correlation=0)
     assert decide(noise, with_clock(fragments=128, steps=26)).boost == pytest.approx(1)
-    assert decide(noise, with_clock(fragments=128, steps=20 * 128)).boost > 3
+    assert decide(noise, with_clock(fragments=128, steps=20 * 128)).boost > 2
 
 
 def test_half_of_the_correlation_counts_for_steps_of_a_fixed_length():
     conditions = with_clock(steps=FOREVER, has_fixed_length=True)
-    assert decide(State(correlation=0.6), conditions).risk == pytest.approx(0.3)
+    assert decide(State(correlation=0.6), conditions).risk == pytest.approx(1.5 * 0.3)
 
 
 def test_a_late_worker_is_worth_less():
     conditions = with_clock(efforts=(Effort(), Effort(), Effort(0.5, lag=4)), steps=FOREVER)
-    found = decide(State(correlation=0.25), conditions)
+    found = decide(State(correlation=0.25 / 1.5), conditions)
     assert (found.trust(4), found.worth, found.boost) == pytest.approx((0.5, 2.25, compute_gain(0.25, 2.25)))
 
 
