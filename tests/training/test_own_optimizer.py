@@ -100,7 +100,7 @@ def test_a_check_tries_only_optimizers_of_other_libraries(make, undoes, monkeypa
     optimizer = OwnOptimizer("own.py:make", {}, None, make)
     assert not optimizer._tolerance.undoes_merges
     optimizer.check(Layout.from_module(mlp()))
-    assert optimizer._tolerance == (False, 0, False, undoes, False, False)
+    assert optimizer._tolerance == (False, 0, False, undoes, False)
     assert optimizer._memory == (1, None)
 
 

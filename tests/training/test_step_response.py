@@ -70,11 +70,11 @@ def test_steps_that_grow_under_a_constant_gradient_are_a_warm_up(kind):
 
 
 def test_weights_of_16_bits_hide_nothing():
-    assert observe(Adam, torch.bfloat16) == ("", (0.11,), 0.9, True, False, False, False)
+    assert observe(Adam, torch.bfloat16) == ("", (0.11,), 0.9, True, False, False)
 
 
 def test_the_sign_of_a_momentum_has_a_fixed_length_and_an_unknown_memory():
-    assert observe(optimizers.Lion) == ("", (0,), 1, True, True, False, False)
+    assert observe(optimizers.Lion) == ("", (0,), 1, True, True, False)
 
 
 def test_muon_has_a_fixed_length():
@@ -87,7 +87,7 @@ def test_muon_has_a_fixed_length():
 def test_the_adamw_of_bitsandbytes_responds_like_pytorchs(make_layer):
     library = pytest.importorskip("bitsandbytes.optim", reason="needs `pip install -e '.[quantization]'`")
     optimizer = library.AdamW8bit(make_layer().parameters())
-    assert observe_steps(optimizer, try_optimizer(optimizer)) == ("", (0.11,), 0.9, True, False, False, False)
+    assert observe_steps(optimizer, try_optimizer(optimizer)) == ("", (0.11,), 0.9, True, False, False)
 
 
 def test_each_group_has_its_own_share_and_the_longest_memory_counts():
