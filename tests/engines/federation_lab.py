@@ -186,13 +186,17 @@ class ScriptedClient:
             if isinstance(header, kind):
                 return header
 
+    async def greet(self) -> None:
+        """Send the first message of the handshake."""
+        await self.send(make_hello({"samples": 9.0, **fingerprints(self.lab.recipe)}))
+
     async def connect(self, busy: str | None = None) -> None:
         """Complete the handshake.
 
         Args:
             busy: the id of the request that the client is processing or has replied to.
         """
-        await self.send(make_hello({"samples": 9.0, **fingerprints(self.lab.recipe)}))
+        await self.greet()
         await self.send(Ready(held=(), busy=busy))
 
     async def request(self) -> RequestHeader:

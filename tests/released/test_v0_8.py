@@ -17,6 +17,7 @@ import torch
 
 from quorate.core.jsonl import read_lines
 from quorate.loops.federation.server.storage import STORE, read_run
+from quorate.programs.scaling import constants
 from quorate.runs import run
 from quorate.statistics.results import read_study
 from tests.commands import call
@@ -48,7 +49,9 @@ def require_close(tensors, released, tolerance):
         assert tensors[name] == pytest.approx(values, rel=0, abs=tolerance), name
 
 
-def test_an_interrupted_simulation_with_a_clock_is_resumed_to_the_model_of_0_8(script):
+def test_an_interrupted_simulation_with_a_clock_is_resumed_to_the_model_of_0_8(script, monkeypatch):
+    # The rule of 0.8 had no margin. With that rule, only a part of the state that was not read could change the model.
+    monkeypatch.setattr(constants, "FITTED", constants.Constants(caution=1))
     metrics = Path("auto_clock/metrics.jsonl")
     before = list(read_lines(metrics))
     run.resume(Path("auto_clock"))

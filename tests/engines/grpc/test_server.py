@@ -3,7 +3,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -216,12 +215,14 @@ def test_a_client_is_excluded_for_good_after_three_protocol_violations(tmp_path,
     async def main() -> None:
         async with lab(tmp_path, recipe(gathering="gathering = 2.0"), identities) as it:
             refusals = []
-            for _ in range(4):
+            for _ in range(3):
                 async with ScriptedClient(it, 2) as client:
                     await client.connect()
-                    with suppress(AssertionError):
-                        await client.call.write(b"garbage")
-                        refusals.append(await client.refusal())
+                    await client.call.write(b"garbage")
+                    refusals.append(await client.refusal())
+            async with ScriptedClient(it, 2) as client:
+                await client.greet()  # the server ends the stream now, so a further message might not be written
+                refusals.append(await client.refusal())
             assert [refusal.endswith("final") for refusal in refusals] == [False, False, True, True]
             assert "is excluded" in refusals[3]
             with pytest.raises(RunError, match="`c2` is excluded from this run after 3 protocol violations"):

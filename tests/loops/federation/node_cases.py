@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from functools import partial
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -13,6 +14,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
+from quorate.programs.scaling import constants
 from tests.commands import until
 from tests.integrations.launch import run_cases
 from tests.loops.federation import scripts
@@ -110,7 +112,8 @@ def case_the_processes_of_a_node_divide_a_step_and_average_their_gradients(folde
 
 
 def case_the_clock_counts_the_processes_of_unequal_nodes(folder):
-    with Federation(folder) as net:
+    # Without the rule's margin, so short a run shows a gain above 2.
+    with patch.object(constants, "FITTED", constants.Constants(caution=1)), Federation(folder) as net:
         processes = [*start_node(net, split_work, 0, 3), *start_node(net, split_work, 1, 1)]
         states, seen = zip(*(each.result() for each in processes), strict=True)
     require_same(states)

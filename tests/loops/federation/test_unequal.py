@@ -81,7 +81,7 @@ def test_a_slow_worker_counts_by_its_steps(monkeypatch):
     world = start(monkeypatch, seconds=4.0)
     (seconds, _), *_ = world.run()
     assert 4.1 < decisions[-3].worth < 4.3
-    assert 260 / 4.25 < seconds < 260 / 2.6
+    assert 260 / 4.25 < seconds < 260 / 2.1
     assert not any(each.pace.skew for each in world.rounds)
 
 
