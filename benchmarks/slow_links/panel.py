@@ -7,7 +7,8 @@ optimizer. To test that, eight simulated machines run `"auto"` on [30 small
 workloads](workloads.md#the-panel-of-optimizers), at a [budget](../benchmarks.md#budget) of 4 bits.
 
 The rule was fitted on the twelve "fitted" workloads, so their results flatter it. Two further groups,
-"held-out" and "later", test it, with two exceptions: `autoencoder` and `student` have each shaped a part of the rule.
+"held-out" and "later", test it, with five exceptions. `student` has shaped a part of the rule, and its margin,
+`caution`, is the least that we tried with which `autoencoder`, `cloze`, `counts` and `ranking` are as good.
 
 In this section, the change of the metric is relative to one machine's mean over three seeds, and lower is better. The
 limit is the largest such change that is still [as good](../benchmarks.md#as-good), so it also shows how much chance
@@ -16,7 +17,8 @@ workloads that end worse than one machine does with only 80 % of its steps.
 
 The table of constants switches off one constant of the rule at a time, on the workload that needs it. It shows the
 change of the metric and the saving of steps, first with the constant and then without. Only real processes with
-`"synchronous_sgd"` use `averaged_power`, so its row was measured on those.
+`"synchronous_sgd"` use `averaged_power`, so its row was measured on those. All rows but that of `caution` were
+measured without that margin, and so was the simulator's error.
 
 The last table compares the simulator's forecast with real process groups, as in the previous section. The simulator is
 given one machine's measured times for a step and for encoding. Its times are too short, because it knows neither the
