@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from unittest.mock import patch
 
 import lightning
 import torch
@@ -20,6 +21,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 from quorate import distributed, split_work
 from quorate.integrations.lightning import QuorateStrategy
 from quorate.integrations.transformers import distribute
+from quorate.programs.scaling import constants
 from tests.gpu import plain
 from tests.gpu.machine import join_nccl, start_rank
 from tests.integrations.launch import run_cases
@@ -164,7 +166,8 @@ def run_lightning(folder, nodes, epochs, checkpoint=None):
 
 
 def case_lightning_shards_within_nodes_and_resumes_on_more(folder):
-    module = run_lightning(folder, 2, epochs=1)
+    with patch.object(constants, "FITTED", constants.Constants(caution=1)):  # or so short a run would skip no step
+        module = run_lightning(folder, 2, epochs=1)
     assert len(module.seen) < 2 * 16
     assert len({each for own in gather(module.seen) for each in own}) == 64
     flats = gather(assemble(module))

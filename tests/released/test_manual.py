@@ -36,7 +36,8 @@ PATH_PAGES = re.findall(r"^\d\. \[.*\]\((.*)\)$", PAGES["docs/index.md"], re.MUL
 
 TESTS = {
     r"examples/\w+\.(py|toml)": "test_examples.py",
-    r"examples/clock/.*": "test_clock_rule_example.py",
+    # This example has its release's rule for the gain, so it is run, but not compared with today's factors.
+    r"examples/clock/.*": "test_clock_rule_example.py::test_the_example_is_short_and_ends_sooner_with_as_good_a_model",
     r"examples/projects/.*": "test_projects.py",
     r"examples/notebook.ipynb": "runs/test_notebook.py",
     r"examples/files/.*": "tasks/test_images.py tasks/test_text.py",
@@ -54,7 +55,8 @@ TESTS = {
 
 
 def test_the_table_names_tests_that_exist():
-    assert [each for tests in TESTS.values() for each in tests.split() if not (ROOT / "tests" / each).exists()] == []
+    files = [each.partition("::")[0] for tests in TESTS.values() for each in tests.split()]
+    assert [each for each in files if not (ROOT / "tests" / each).exists()] == []
 
 
 def list_code(name, content):

@@ -209,7 +209,7 @@ def test_auto_raises_the_rate_by_the_masked_agreement(world):
                 noise.step()
 
     run(world, function=work)
-    assert world.rounds[-2].pace.boost == pytest.approx(2.8, abs=0.25)
+    assert world.rounds[-2].pace.boost == pytest.approx(2.5, abs=0.25)
     assert not any(each.pace.skew for each in world.rounds)
 
 

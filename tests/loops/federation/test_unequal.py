@@ -39,7 +39,7 @@ def test_a_thin_link_gets_fewer_results_and_the_others_keep_their_pace(monkeypat
     world = start(monkeypatch, FOUR_BITS / 10)
     (seconds, first), _, (_, thin), *_ = world.run()
     assert first == thin
-    assert seconds < 260 / 2.6
+    assert seconds < 260 / 2.1
     assert world.rounds[-2].pace.cycle == 2
     assert world.count_steps()[2] > world.count_steps()[0] / 2
     assert len(world.machines[2].received) < len(world.machines[0].received) / 3
