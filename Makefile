@@ -1,9 +1,9 @@
-# Needs Linux, Python 3.11 to 3.14, and nothing else: each target installs what it uses. `make demo` is the first command.
+# Needs Linux, Python 3.14, and nothing else: each target installs what it uses. `make demo` is the first command.
 
-# A distribution's Python is built with profile-guided optimization, so it is preferred if its version fits. Tests take
-# 30 % less time with it than with a default build of pyenv.
-PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' \
-	2> /dev/null && echo /usr/bin/python3 || echo python3)
+# Not 3.15, for which CleverCSV, TenSEAL, Ray and ONNX Runtime have no wheels yet.
+PYTHON ?= python$(shell cat .python-version)
+# The oldest supported Python, which is the last one with a wheel of torchft.
+OLDEST_PYTHON ?= $(firstword $(wildcard $(HOME)/.pyenv/versions/3.13.*/bin/python3.13) python3.13)
 # `CONSTRAINTS=/dev/null` installs the newest version of every package into a new environment.
 CONSTRAINTS ?= constraints.txt
 VENV = .venv
@@ -12,13 +12,14 @@ INSTALL = $(BIN)/pip install --quiet --disable-pip-version-check --constraint $(
 DEMO = $(VENV)/.demo
 READY = $(VENV)/.ready
 FLOWER = .venvs/flower
+ELASTIC = .venvs/elastic
 FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strategy.py
 # Tests of real data sets run if QUORATE_DATA names their folder; ../shared/data is used if it is there. Compiled sources
 # are kept, whatever the environment says: tests start many processes. These share the cores, so no thread may spin.
 TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" \
 	PYTHONDONTWRITEBYTECODE= OPENBLAS_NUM_THREADS=1 OMP_WAIT_POLICY=passive
 
-.PHONY: venv demo openfhe flower test test-all test-integration test-release test-gpu test-flower test-bounds test-lowest test-newest test-slurm check docs diagrams bench bench-peers clean
+.PHONY: venv demo openfhe flower elastic test test-all test-integration test-release test-gpu test-flower test-elastic test-bounds test-lowest test-newest test-slurm check docs diagrams bench bench-peers clean
 
 venv: $(READY)
 
@@ -27,9 +28,9 @@ $(DEMO): pyproject.toml constraints.txt
 	@case $$(uname -s) in Linux|Darwin) ;; *) \
 		echo "error: Quorate does not run on Windows; type this in WSL 2 (wsl --install)" >&2; exit 1;; esac
 	@command -v $(PYTHON) > /dev/null || { \
-		echo "error: there is no $(PYTHON) here; install Python 3.11 to 3.14, or name it: make demo PYTHON=python3.12" >&2; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-		echo "error: Quorate needs Python 3.11 or later, and $(PYTHON) is older; name another one: make demo PYTHON=python3.12" >&2; exit 1; }
+		echo "error: there is no $(PYTHON) here; install it, or name another one: make demo PYTHON=python3.13" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 13))' || { \
+		echo "error: Quorate needs Python 3.13 or later, and $(PYTHON) is older; name another one: make demo PYTHON=python3.14" >&2; exit 1; }
 	@test "$(CONSTRAINTS)" != constraints.txt || $(PYTHON) -c 'import sys; sys.exit(sys.version_info >= (3, 15))' || { \
 		echo "error: the tested packages have no wheels for a Python after 3.14; name another one: make demo PYTHON=python3.14" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2> /dev/null || { \
@@ -44,7 +45,7 @@ $(DEMO): pyproject.toml constraints.txt
 
 # The extras and tools that tests use.
 $(READY): $(DEMO)
-	$(INSTALL) '.[dev,differential-privacy,elastic,federation,he,kernels,lightning,mlflow,onnx,pretrained,proofs,quantization,studies,triton,wandb]' --no-compile
+	$(INSTALL) '.[dev,differential-privacy,federation,he,kernels,lightning,mlflow,onnx,pretrained,proofs,quantization,studies,triton,wandb]' --no-compile
 	touch $@
 
 # OpenFHE, for the tests of `library = "openfhe"`, in an environment of a Python that its package fits; without one, they
@@ -66,7 +67,7 @@ demo: $(DEMO)
 test: $(READY)
 	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 2 --dist worksteal --tier quick $(FLOWER_TESTS:%=--ignore %)
 
-test-all: test test-integration test-flower test-release test-bounds
+test-all: test test-integration test-flower test-elastic test-release test-bounds
 
 # These tests wait for the processes that they start, so three share two cores. They include one of seven parts of the
 # slow tests, which the commit chooses unless PART names it.
@@ -95,15 +96,30 @@ $(FLOWER)/.ready: $(READY)
 	$(FLOWER)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[flower]'
 	touch $@
 
+# The tests that need torchft, whatever their tier.
+test-elastic: $(ELASTIC)/.ready
+	$(TESTING) $(ELASTIC)/bin/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal -m torchft \
+		$$(grep -rl --include 'test_*.py' mark.torchft tests)
+
+elastic: $(ELASTIC)/.ready
+
+$(ELASTIC)/.ready: pyproject.toml constraints.txt
+	@command -v $(OLDEST_PYTHON) > /dev/null || { \
+		echo "error: elastic runs need Python 3.13; install it, or name it: make test-elastic OLDEST_PYTHON=PATH" >&2; exit 1; }
+	test -x $(ELASTIC)/bin/pip || $(OLDEST_PYTHON) -m venv $(ELASTIC)
+	$(ELASTIC)/bin/pip install --quiet --disable-pip-version-check --constraint $(CONSTRAINTS) --no-compile \
+		--editable '.[elastic,federation,kernels]' pytest pytest-timeout pytest-xdist hypothesis psutil
+	touch $@
+
 test-bounds:
-	$(PYTHON) tests/packaging/lowest.py .venvs/bounds --versions pinned-torch
+	$(OLDEST_PYTHON) tests/packaging/lowest.py .venvs/bounds --versions pinned-torch
 
 # Before a release. Each installs another torch, which takes 6 GB with the CUDA libraries of PyPI's build.
 test-lowest:
-	$(PYTHON) tests/packaging/lowest.py .venvs/lowest
+	$(OLDEST_PYTHON) tests/packaging/lowest.py .venvs/lowest
 
 test-newest:
-	$(PYTHON) tests/packaging/lowest.py .venvs/newest --versions newest
+	$(OLDEST_PYTHON) tests/packaging/lowest.py .venvs/newest --versions newest
 
 # Needs root, and Debian's slurmctld, slurmd and slurm-client. It starts a cluster of its own on this machine.
 test-slurm: $(DEMO)

@@ -4,8 +4,8 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-if sys.version_info < (3, 11):  # noqa: UP036 - for checkouts on PYTHONPATH, which pip has not looked at
-    raise ImportError("Quorate needs Python 3.11 or later: create a virtual environment with a newer one")
+if sys.version_info < (3, 13):  # noqa: UP036 - for checkouts on PYTHONPATH, which pip has not looked at
+    raise ImportError("Quorate needs Python 3.13 or later: create a virtual environment with a newer one")
 if sys.platform == "win32":
     raise ImportError("Quorate does not run on Windows: install it in WSL 2 (`wsl --install`)")
 

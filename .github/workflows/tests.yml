@@ -15,12 +15,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, docs, test, test-integration, test-flower, test-bounds]
-        python: ["3.11"]
+        target: [check, docs, test, test-integration, test-flower]
+        python: ["3.14"]
         include:
-          - {target: test, python: "3.12"}
           - {target: test, python: "3.13"}
-          - {target: test, python: "3.14"}
+          - {target: test-elastic, python: "3.13"}
+          - {target: test-bounds, python: "3.13"}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -28,4 +28,4 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.target }} PYTHON=python${{ matrix.python }}

@@ -9,7 +9,7 @@
 #   FLEET_SECRET="$(cat fleet.json)" podman run -d -e FLEET_SECRET --restart=on-failure:4 --stop-timeout 30 \
 #       --shm-size 2g --device nvidia.com/gpu=all -v quorate-output:/output my-training
 # This image has never been built or run. A test builds the package from the files that it copies.
-FROM python:3.11-slim
+FROM python:3.14-slim
 # Triton compiles C at run time. The base image has Python's headers.
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev tini && rm -r /var/lib/apt/lists/*
 # Only what the package is built from: the clone may also hold keys and data, which would stay in a layer of the image.

@@ -69,7 +69,7 @@ def require(what: str, *packages: str, version: str | None = None) -> None:
 def package_install_command(package: str) -> str:
     """Return the command that installs a package, given by the name under which it is imported."""
     if package == "torchft" and sys.version_info >= (3, 14):
-        return f"torchft has no wheel for this Python; with Python 3.11 to 3.13, type {install_command('elastic')}"
+        return f"torchft has no wheel for this Python; with Python 3.13, type {install_command('elastic')}"
     return install_command(EXTRAS[package]) if package in EXTRAS else f"pip install {package}"
 
 

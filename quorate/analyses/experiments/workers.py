@@ -29,7 +29,7 @@ def preload_module(module: str) -> None:
         return
     get_context("forkserver").set_forkserver_preload([module])
     before = os.environ.get("PYTHONPATH")
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))  # which it would not know (CPython 3.11)
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))  # which it would not know (CPython 3.13.0)
     try:
         forkserver.ensure_running()
     finally:

@@ -525,7 +525,6 @@ async def wait_until(sessions: ClientSessions, condition: Callable[[], bool], se
             return False
         sessions.changed.clear()
         try:
-            # `wait_for` of Python 3.11 may swallow a cancellation.
             async with asyncio.timeout(None if left == inf else left):
                 await sessions.changed.wait()
         except TimeoutError:

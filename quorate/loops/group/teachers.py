@@ -17,14 +17,13 @@ from quorate.core.library_files import is_library_file
 from quorate.loops.node.replicas import Replicas
 from quorate.loops.script.averages import AverageWatch
 from quorate.loops.script.sharding import get_local
-from quorate.loops.source.reachable import read_locals
 
 
 def _list_variables() -> Iterator[tuple[str, Any]]:
     """Yield the variables of the script's running functions, and then the global ones."""
     frames = [each for each, _ in walk_stack(sys._getframe()) if not is_library_file(each.f_code.co_filename)]
     for frame in frames:
-        yield from read_locals(frame).items()
+        yield from list(frame.f_locals.items())
     for namespace in {id(each.f_globals): each.f_globals for each in frames}.values():
         yield from list(namespace.items())
 

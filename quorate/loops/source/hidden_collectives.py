@@ -45,7 +45,7 @@ class CallWatch:
     def start(self) -> None:
         """Begin to record, unless the script is being profiled."""
         if sys.getprofile() is None:
-            with suppress(ValueError):  # which is how Python 3.12 tells of another profiler
+            with suppress(ValueError):  # which is how Python tells of another profiler
                 self._profile.enable()
                 self._is_running = True
 

@@ -15,8 +15,6 @@ _WATCHES: list[LineWatch] = []
 
 
 def _trace(frame: FrameType, event: str, _: Any) -> None:
-    # Before Python 3.13, this copy is written back afterwards, so `read_locals` must see that it is in use.
-    variables = frame.f_locals  # noqa: F841
     for watch in list(_WATCHES) if event == "line" else ():
         if frame in watch.frames:
             watch.on_line(frame)

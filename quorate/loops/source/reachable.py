@@ -21,17 +21,6 @@ _MOST_OBJECTS = 50_000
 _LONGEST = 2_000  # entries; a longer container holds data, whose memory the freeze is meant to leave untouched
 
 
-def read_locals(frame: FrameType) -> dict[str, Any]:
-    """Return a copy of a frame's local variables."""
-    variables = frame.f_locals
-    copied = dict(variables)
-    # Before Python 3.13, a function's frame keeps this copy, which would keep deleted tensors alive.
-    is_copy = type(variables) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-    if is_copy and sys.getrefcount(variables) == 3:  # more if the script holds its `locals()`
-        variables.clear()
-    return copied
-
-
 def read_attributes(value: Any) -> Mapping[str, Any]:
     """Return an object's own attributes, without running any of its code."""
     try:
@@ -42,7 +31,7 @@ def read_attributes(value: Any) -> Mapping[str, Any]:
 
 def _list_variables(frame: FrameType) -> list[Any]:
     """Return the values of a frame's variables."""
-    return [*read_locals(frame).values(), frame.f_globals]
+    return [*frame.f_locals.values(), frame.f_globals]
 
 
 def _list_roots() -> list[Any]:

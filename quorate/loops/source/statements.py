@@ -170,7 +170,7 @@ def find_first_target(frame: FrameType) -> str:
     """Return the first variable that a frame sets from the item that it is taking; this needs no source."""
     later = (each for each in dis.get_instructions(frame.f_code) if each.offset > frame.f_lasti)
     names = next((each.argval for each in later if each.opname.startswith("STORE_")), "")
-    return str(names[0] if isinstance(names, tuple) else names)  # Python 3.13 joins two instructions
+    return str(names[0] if isinstance(names, tuple) else names)  # Python may join two instructions
 
 
 def is_in_for_loop(frame: FrameType) -> bool:

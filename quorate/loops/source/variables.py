@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from quorate.core.library_files import PACKAGE
-from quorate.loops.source.reachable import read_attributes, read_locals
+from quorate.loops.source.reachable import read_attributes
 
 _MOST_KEYS = 64  # of a dictionary that may hold a loop's state, and not its data
 _OWN_FILES = f"{PACKAGE}/"
@@ -51,7 +51,7 @@ def list_consumers(frame: FrameType | None) -> list[FrameType]:
 
 def read_names(frame: FrameType) -> dict[str, Any]:
     """Return the global and local variables of a frame."""
-    return frame.f_globals | read_locals(frame)
+    return frame.f_globals | dict(frame.f_locals)
 
 
 def has_values(tensor: Tensor) -> bool:

@@ -223,8 +223,6 @@ def wrap_loader_within(generator: Any, wrap: Callable[[DataLoader[Any]], Any]) -
         variables[names[0]] = iter(wrap(rebuild_loader(loader)))
     else:
         variables[names[0]] = wrap(loader)
-    if sys.version_info < (3, 13):  # until then, `f_locals` is a copy
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
     return True
 
 
