@@ -19,7 +19,7 @@ import statistics
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -44,7 +44,6 @@ from quorate.tasks.partitions.iid import iid
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
-T = TypeVar("T")
 COLUMNS, CLIENTS, LEARNING_RATE = 30, 10, 0.1
 
 
@@ -69,7 +68,7 @@ TITLES = (
 )
 
 
-def measure(function: Callable[[], T]) -> tuple[T, float]:
+def measure[T](function: Callable[[], T]) -> tuple[T, float]:
     began = time.process_time()
     return function(), time.process_time() - began
 

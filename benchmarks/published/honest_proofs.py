@@ -32,7 +32,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from scipy.stats import kstest
@@ -55,7 +55,6 @@ SEGMENTS = 4  # of an epoch
 PADDING = 4  # pixels around an image before it is cropped
 PUBLISHED, OURS = "published verifier", "Quorate's verifier"
 DISTANCES = ("L1 distance", "L2 distance", "largest difference of a weight", "cosine distance")
-Result = TypeVar("Result")
 
 
 class Setting(NamedTuple):
@@ -212,7 +211,7 @@ def measure_acceptance(data: Data, setting: Setting) -> None:
     figure(row, 100 * passed / setting.initialisations, unit="%", row=row, draws=setting.initialisations, **place)
 
 
-def time_call(function: Callable[..., Result], *arguments: object) -> tuple[Result, float]:
+def time_call[Result](function: Callable[..., Result], *arguments: object) -> tuple[Result, float]:
     """Return a function's result and its CPU seconds."""
     began = time.process_time()
     result = function(*arguments)

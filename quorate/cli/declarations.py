@@ -9,13 +9,11 @@ import ast
 import re
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, get_args
 
 Group = Literal["Try and run", "Plan", "Use the model", "Train with others", "Check privacy and security"]
 GROUPS: tuple[Group, ...] = get_args(Group)
 """The command groups in the order of `quorate --help`: those that are needed first and most often come first."""
-
-Function = TypeVar("Function")
 
 
 class Command:
@@ -47,7 +45,7 @@ class Command:
         self.group, self.place, self.line, self.name = group, place, line, name
         self.resumable, self.quiet = resumable, quiet
 
-    def __call__(self, function: Function) -> Function:
+    def __call__[Function](self, function: Function) -> Function:
         """Return the function that is declared, unchanged."""
         return function
 

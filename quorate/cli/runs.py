@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Annotated, ParamSpec
+from typing import Annotated
 
 import typer
 
@@ -38,10 +38,8 @@ from quorate.core.errors import QuorateError, RecipeError, Stopped
 from quorate.core.log import print_event
 from quorate.core.single_run import single_run
 
-Given = ParamSpec("Given")
 
-
-def _with_resume_hint(command: Callable[Given, None]) -> Callable[Given, None]:
+def _with_resume_hint[**Given](command: Callable[Given, None]) -> Callable[Given, None]:
     """Decorate a command to print how to resume a stopped run; typer does not propagate the Ctrl-C exception."""
 
     @wraps(command)

@@ -12,12 +12,11 @@ from contextlib import suppress
 from math import isfinite
 from os import SEEK_END
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.files import to_json, write_atomically
 
-T = TypeVar("T")
 _TAIL = 4096  # bytes that `read_tail` reads at first
 
 
@@ -72,7 +71,7 @@ def read_tail(path: Path, step: int) -> list[dict[str, Any]]:
     return []
 
 
-def read_records(path: Path, convert: Callable[[Any], T], problem: str, hint: str = "") -> tuple[T, ...]:
+def read_records[T](path: Path, convert: Callable[[Any], T], problem: str, hint: str = "") -> tuple[T, ...]:
     """Convert each line of a file of JSON lines, for readers that need all of them. A torn last line is ignored.
 
     Args:

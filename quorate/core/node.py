@@ -18,7 +18,7 @@ The simulator's setting `check_aliasing` checks all three rules.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -26,8 +26,6 @@ from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
-
-T = TypeVar("T")
 
 MAX_FULL_MESH = 32
 """The largest number of workers that are all connected pairwise in cases where a ring would also do."""
@@ -55,7 +53,7 @@ class GatheredMessages(list[Message]):
         super().__init__(messages)
         self._made: tuple[tuple[object, ...], Any] | None = None
 
-    def once(self, make: Callable[[], T], *by: object) -> T:
+    def once[T](self, make: Callable[[], T], *by: object) -> T:
         """Return the result of `make()`, reusing the previous result if the objects in `by` are the same as before."""
         if self._made is None or not all(one is other for one, other in zip(self._made[0], by, strict=True)):
             self._made = by, make()
@@ -63,7 +61,7 @@ class GatheredMessages(list[Message]):
         return made
 
 
-def once_in_simulation(messages: Sequence[Message], function: Callable[[], T], *by: object) -> T:
+def once_in_simulation[T](messages: Sequence[Message], function: Callable[[], T], *by: object) -> T:
     """Call a function of gathered messages; in a simulation, compute it only once for all workers.
 
     Args:
@@ -93,7 +91,9 @@ class Node(Protocol):
     def secret(self) -> Rand:
         """Return a random stream that no other worker can predict; in a simulation, it is derived from the seed."""
 
-    def compute(self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False) -> Awaitable[T]:
+    def compute[T](
+        self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False
+    ) -> Awaitable[T]:
         """Run a function on this worker, at the latest when the program awaits; functions run one at a time, in order.
 
         Args:
@@ -163,13 +163,13 @@ class Node(Protocol):
                 known. If it is given and there are few workers, all messages may use point-to-point connections.
         """
 
-    def spawn(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def spawn[T](self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Start a coroutine concurrently with the caller.
 
         Several coroutines on one rank make progress in the order in which they were started.
         """
 
-    def background(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def background[T](self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Start a background coroutine that serves messages with tags from 1; it must not call collectives.
 
         The coroutines of one worker never run in parallel: control switches only where one of them awaits or computes.

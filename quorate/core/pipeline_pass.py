@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
-class PipelinePass(Generic[T]):
+class PipelinePass[T]:
     """A function for `Node.compute`, labelled with the pipeline pass that it performs.
 
     Args:

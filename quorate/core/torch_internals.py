@@ -221,7 +221,8 @@ def get_onednn_linear() -> Any:
 
 def make_fake_mode() -> FakeTensorMode:
     """Return a context in which new tensors have shapes but no memory; they can be combined with real ones."""
-    return fake_tensor.FakeTensorMode(allow_non_fake_inputs=True)
+    mode: FakeTensorMode = fake_tensor.FakeTensorMode(allow_non_fake_inputs=True)
+    return mode
 
 
 NEEDS_VALUES = (fake_tensor.DataDependentOutputException, fake_tensor.DynamicOutputShapeException)

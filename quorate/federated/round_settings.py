@@ -8,7 +8,7 @@ import inspect
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, fields
-from typing import Any, Literal, TypeVar, get_type_hints
+from typing import Any, Literal, get_type_hints
 
 from quorate.core.cluster import Seconds
 from quorate.core.errors import RecipeError
@@ -25,7 +25,6 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.outer_optimizers import OuterOptimizer
 from quorate.training.outer_optimizers.sgd import Sgd
 
-T = TypeVar("T")
 AVERAGE, FED_AVG, UNCODED = Sgd(), FedAvg(), Identity()
 DAY = 86_400.0
 """Seconds in a day."""
@@ -126,7 +125,7 @@ class RoundSettings:
         return float((1 + staleness) ** -self.staleness_power)
 
 
-def with_round_settings(function: Callable[..., T]) -> Callable[..., T]:
+def with_round_settings[T](function: Callable[..., T]) -> Callable[..., T]:
     """Decorate a program, or its plan, to take the fields of `RoundSettings` in place of its argument `settings`.
 
     The program then declares only its own settings, while a recipe writes all of them in one table.

@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import torch
 
@@ -38,7 +37,6 @@ from quorate.privacy.secure_aggregation import (
     Upload,
 )
 
-T = TypeVar("T")
 _POLL = 1.0  # seconds between two looks at clients that are busy
 _ANNOUNCEMENT = "announcement"  # of the protocol, as clients remember it
 _SUM = "sum"  # what the server has asked key holders to reveal, as it is found after a crash
@@ -270,7 +268,7 @@ class SecureRounds:
         last = "; ".join(self._reasons[-_REASONS:])
         return f"{problem}; the last refusals: {last}" if last else problem
 
-    async def _run_protocol(self, steps: Steps[T], round: int) -> T:
+    async def _run_protocol[T](self, steps: Steps[T], round: int) -> T:
         """Run all phases of a protocol's generator, and return its result."""
         replies: Replies | None = None
         try:

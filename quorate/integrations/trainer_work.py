@@ -76,7 +76,7 @@ class _WholeLoader:
         self.epoch = epoch
         parts = [getattr(self.loader, name, None) for name in ("batch_sampler", "sampler", "dataset")]
         for each in (self.loader, *parts):
-            if hasattr(each, "set_epoch"):
+            if each is not None and hasattr(each, "set_epoch"):
                 each.set_epoch(epoch)
 
 

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial, wraps
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -33,7 +33,6 @@ from transformers import Trainer, TrainerCallback  # noqa: E402
 
 from quorate.integrations.trainer_work import TrainerWork  # noqa: E402
 
-_Trainer = TypeVar("_Trainer", bound=Trainer)
 _OF_SPEED = ("_runtime", "_per_second", "epoch")
 _UNSUPPORTED_OPTIMIZERS = {
     "lomo": "updates the parameters during the backward pass",
@@ -43,15 +42,15 @@ _UNSUPPORTED_OPTIMIZERS = {
 """Parts of names in `TrainingArguments.optim`, each with the reason why it is refused."""
 
 
-def distribute(
-    trainer: _Trainer,
+def distribute[AnyTrainer: Trainer](
+    trainer: AnyTrainer,
     program: str | Callable[..., Any] = "synchronous_sgd",
     *,
     codec: Any = None,
     federation: str | os.PathLike[str] | None = None,
     split_work: bool = False,
     **settings: Any,
-) -> _Trainer:
+) -> AnyTrainer:
     """Make `trainer.train()` train by a Quorate program instead of DDP. A single process trains as before.
 
     Evaluations and checkpoints see one model on all workers, as within `quorate.DistributedLoop.checkpoint`, and do not

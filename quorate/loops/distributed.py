@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from functools import partial, wraps
 from numbers import Real
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -43,11 +43,8 @@ from quorate.loops.settings import LoopSettings, _count_processes
 from quorate.loops.summary import find_summary_path, write_summary
 from quorate.loops.work.work import Work
 
-_P = ParamSpec("_P")
-_C = TypeVar("_C")
 
-
-def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
+def _warn_unless_entered[**P, C](function: Callable[P, C]) -> Callable[P, C]:
     """Make a function of `contextmanager` warn if its result is dropped without a `with`."""
 
     def check(generator: Any) -> None:
@@ -58,7 +55,7 @@ def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
             )
 
     @wraps(function)
-    def create(*args: _P.args, **kwargs: _P.kwargs) -> _C:
+    def create(*args: P.args, **kwargs: P.kwargs) -> C:
         context = function(*args, **kwargs)
         weakref.finalize(context, check, context.gen).atexit = False  # type: ignore[attr-defined]
         return context

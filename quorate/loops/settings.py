@@ -182,7 +182,7 @@ def _build_exchange(codec: Any, given: Mapping[str, Any]) -> Exchange:
     objects = {name: value for name, value in given.items() if not _is_table(value)}
     if "pre_aggregator" in objects:
         raise RecipeError("`pre_aggregator` must be a name, a table or a list of them", 'pre_aggregator="bucketing"')
-    tables = {name: schema.DEFAULTS[name] for name in _OF_EXCHANGE} | {
+    tables: dict[str, Any] = {name: schema.DEFAULTS[name] for name in _OF_EXCHANGE} | {
         name: _to_tables(value) if name in schema.OF_LISTS else _to_table(value)
         for name, value in given.items()
         if name not in objects

@@ -12,12 +12,11 @@ import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem, log_to_stderr
 
-T = TypeVar("T")
 Log = Callable[[str], None]
 _LONGEST = 2000  # characters of a cause
 _failures = dict[str, str]()  # of this process, by the name of the work
@@ -62,7 +61,7 @@ def clear(name: str) -> bool:
     return _failures.pop(name, None) is not None
 
 
-def start_task(coroutine: Coroutine[Any, Any, T], name: str, log: Log = log_to_stderr) -> asyncio.Task[T]:
+def start_task[T](coroutine: Coroutine[Any, Any, T], name: str, log: Log = log_to_stderr) -> asyncio.Task[T]:
     """Run a coroutine as `asyncio.create_task` does, and report if it raises an exception.
 
     Args:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import Annotated, ClassVar, TypeVar
+from typing import Annotated, ClassVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -47,9 +47,6 @@ class MessageHeader(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="constants")
     kind: ClassVar[str]
-
-
-H = TypeVar("H", bound=MessageHeader)
 
 
 def frame(header: MessageHeader, *content: bytes | memoryview) -> bytes:

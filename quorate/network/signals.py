@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def run_until_signal(main: Coroutine[Any, Any, T]) -> T:
+def run_until_signal[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine as `asyncio.run` does, and cancel it on the signals that a command handles.
 
     The exception that a command's handler raises may be lost, if it interrupts a callback of gRPC.

@@ -30,7 +30,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
-from typing import TypeVar
 
 import torch
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -38,8 +37,6 @@ from torch import Tensor
 
 from quorate.core import processors
 from quorate.core.errors import RunError
-
-T = TypeVar("T")
 
 POINT_BYTES = 32
 MAX_KEYS = 1 << 26
@@ -83,7 +80,7 @@ class KeyEncryption:
             ) from error
 
 
-def _parallel_map(function: Callable[[T], bytes], rows: Sequence[T]) -> list[bytes]:
+def _parallel_map[T](function: Callable[[T], bytes], rows: Sequence[T]) -> list[bytes]:
     """Apply a function to each row in a thread pool; `cryptography` releases the GIL while it multiplies."""
     chunks = [rows[first : first + _CHUNK] for first in range(0, len(rows), _CHUNK)]
     if len(chunks) < 2:

@@ -14,13 +14,13 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-Integers: TypeAlias = NDArray[np.int64]
-Floats: TypeAlias = NDArray[np.float64]
+type Integers = NDArray[np.int64]
+type Floats = NDArray[np.float64]
 
 TOKEN_SIZE = 2
 """The number of field elements in a token, which has 52 bits. As many zeros before it let the server recognise it."""
@@ -154,4 +154,5 @@ def _add_messages(messages: Iterable[Floats]) -> Integers:
 def _draw(key: bytes, purpose: str, shape: tuple[int, ...]) -> Integers:
     """Return pseudorandom field elements."""
     stream = hashlib.shake_256(hashlib.sha256(key).digest() + purpose.encode()).digest(8 * math.prod(shape))
-    return (np.frombuffer(stream, dtype="<u8") % _PRIME).astype(np.int64).reshape(shape)
+    elements: Integers = (np.frombuffer(stream, dtype="<u8") % _PRIME).astype(np.int64).reshape(shape)
+    return elements

@@ -20,11 +20,9 @@ from enum import Flag
 from functools import partial
 from inspect import signature
 from types import MappingProxyType
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from quorate.core.program_traits import Traits as Traits
-
-P = TypeVar("P", bound=Callable[..., Any])
 
 
 class ExchangeUse(Flag):
@@ -214,7 +212,7 @@ class Plan:
         return frozenset(rank for group in self.replica_groups for rank in group)
 
 
-def with_plan(plan: Callable[..., Plan]) -> Callable[[P], P]:
+def with_plan[P: Callable[..., Any]](plan: Callable[..., Plan]) -> Callable[[P], P]:
     """Return a decorator that attaches a function `(size, *, ...) -> Plan` to a program.
 
     The function receives the program's own settings. It raises `RecipeError` if the program can't run on that many
@@ -229,7 +227,7 @@ def with_plan(plan: Callable[..., Plan]) -> Callable[[P], P]:
     return declare
 
 
-def with_traits(traits: Traits) -> Callable[[P], P]:
+def with_traits[P: Callable[..., Any]](traits: Traits) -> Callable[[P], P]:
     """Return a decorator that attaches `Traits` to a program, as in `@with_traits(Traits(steps_locally=True))`."""
 
     def declare(program: P) -> P:
@@ -240,7 +238,7 @@ def with_traits(traits: Traits) -> Callable[[P], P]:
     return declare
 
 
-def with_ending(model: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[[P], P]:
+def with_ending[P: Callable[..., Any]](model: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[[P], P]:
     """Return a decorator that attaches a coroutine which builds a program's model from the state committed at a step.
 
     The result is the model that the program would return if it ended after that step; learning curves show it. The
@@ -270,7 +268,7 @@ def find_ending(program: Any) -> Callable[..., Coroutine[Any, Any, Any]] | None:
     return partial(ending, **taken)
 
 
-def with_model_check(check: Callable[..., object]) -> Callable[[P], P]:
+def with_model_check[P: Callable[..., Any]](check: Callable[..., object]) -> Callable[[P], P]:
     """Return a decorator that attaches a function `(training, *, ...)` which validates the model for a program.
 
     The function receives the program's own settings, and raises `RecipeError` if the program can't train the model.

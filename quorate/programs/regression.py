@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -43,8 +43,6 @@ from quorate.statistics.screening.ungrouped import leave_out_ungrouped
 from quorate.statistics.selection import count_exclusions
 from quorate.tasks.columns.encoding import Feature
 from quorate.training.training import Training
-
-T = TypeVar("T")
 
 
 class FittedStudy(NamedTuple):
@@ -163,7 +161,7 @@ async def regression(
         found = model.state.derivatives
         rounds.commit(math.nan if found is None else -found.objective / model.problem.rows, to_parameters(model))
 
-    async def run_unless_withheld(result: str, procedure: Procedure[T]) -> T | None:
+    async def run_unless_withheld[T](result: str, procedure: Procedure[T]) -> T | None:
         """Run a procedure; if its statistics are unavailable, note the result and the reason, and return None."""
         try:
             return await rounds.run(procedure)

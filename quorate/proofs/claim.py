@@ -10,7 +10,7 @@ import hashlib
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -29,9 +29,6 @@ Digest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 Signature = Annotated[str, Field(pattern="^[0-9a-f]{128}$")]
 Nonce = Annotated[str, Field(pattern="^([0-9a-f]{2}){0,64}$")]
 Version = Annotated[str, Field(pattern="^[0-9a-z.+]{0,40}$", exclude_if=lambda value: not value)]
-
-
-DocumentType = TypeVar("DocumentType", bound="Document")
 
 
 class Document(BaseModel):
@@ -139,7 +136,9 @@ class Claim(Document):
         return digest_of_json(self.model_dump(mode="json")).hex()
 
 
-def read_document(path: Path, kind: type[DocumentType], max_bytes: int = _MAX_BYTES) -> DocumentType:
+def read_document[DocumentType: Document](
+    path: Path, kind: type[DocumentType], max_bytes: int = _MAX_BYTES
+) -> DocumentType:
     """Read a document of a proof from an untrusted source.
 
     Raises:
@@ -149,7 +148,7 @@ def read_document(path: Path, kind: type[DocumentType], max_bytes: int = _MAX_BY
     return parse_document(content, kind, f"`{path}`")
 
 
-def parse_document(content: bytes, kind: type[DocumentType], name: str) -> DocumentType:
+def parse_document[DocumentType: Document](content: bytes, kind: type[DocumentType], name: str) -> DocumentType:
     """Parse a document from its text; see `read_document`.
 
     Args:

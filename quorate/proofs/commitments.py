@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor
@@ -210,10 +210,7 @@ class Commitments:
         self._previous, self._model = commitment.head.digest, commitment.after
 
 
-Line = TypeVar("Line", bound=_Strict)
-
-
-def read(path: Path, kind: type[Line]) -> list[Line]:
+def read[Line: _Strict](path: Path, kind: type[Line]) -> list[Line]:
     """Read an untrusted JSON Lines file; a truncated last line is ignored.
 
     Raises:
@@ -222,7 +219,7 @@ def read(path: Path, kind: type[Line]) -> list[Line]:
     return list(_iter_lines(path, kind))
 
 
-def _iter_lines(path: Path, kind: type[Line]) -> Iterator[Line]:
+def _iter_lines[Line: _Strict](path: Path, kind: type[Line]) -> Iterator[Line]:
     """Yield the validated records of a JSON Lines file, ignoring a truncated last line."""
     try:
         with path.open("rb") as file:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from quorate.core.errors import RecipeError
 from quorate.runs.costs.energy import Energy, energy
 from quorate.runs.recipe.recipe import Recipe
 
 _SUMS = ("computing_seconds", "sent_bytes", "away_seconds")
-Trace: TypeAlias = Mapping[str, Any]
+type Trace = Mapping[str, Any]
 """The summary of a trace, or just its totals."""
 
 

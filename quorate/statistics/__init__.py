@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
@@ -21,10 +21,9 @@ if TYPE_CHECKING:
     from quorate.tasks.common.table_facts import TableFacts
     from quorate.tasks.disclosure.tables.plan import PlanOutcomes
 
-T = TypeVar("T")
 
-Arrays: TypeAlias = Mapping[str, Floats]
-Shapes: TypeAlias = Mapping[str, tuple[int, ...]]
+type Arrays = Mapping[str, Floats]
+type Shapes = Mapping[str, tuple[int, ...]]
 
 
 @dataclass(frozen=True)
@@ -154,10 +153,10 @@ class Answers(NamedTuple):
     by_site: Mapping[int, Arrays]
 
 
-Procedure: TypeAlias = Generator[Query, Answers, T]
+type Procedure[T] = Generator[Query, Answers, T]
 
 
-def run_locally(procedure: Procedure[T], statistics: Sequence[Statistic], sites: Sequence[Site]) -> T:
+def run_locally[T](procedure: Procedure[T], statistics: Sequence[Statistic], sites: Sequence[Site]) -> T:
     """Run a procedure on sites whose data are all in this process, and return its result."""
     by_name = {each.name: each for each in statistics}
     try:

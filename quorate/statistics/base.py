@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
 from quorate.statistics.disclosure.answers.gate import drop_own
-
-T = TypeVar("T")
 
 
 class SingleQuery:
@@ -91,7 +88,7 @@ class Renamed(Wrapper):
         return drop_own(self.statistic.compute(site, arguments))
 
 
-def add_prefix(procedure: Procedure[T], prefix: str, added: Arrays | None = None) -> Procedure[T]:
+def add_prefix[T](procedure: Procedure[T], prefix: str, added: Arrays | None = None) -> Procedure[T]:
     """Run a procedure on statistics whose names have a prefix, and which may take further arguments."""
     try:
         query = next(procedure)

@@ -266,7 +266,8 @@ def _withhold_pooled(layout: Layout, rule: CellRule, pooled: _Pooled, plan: _Pla
     for part in layout.parts[1 : len(layout.variables)] if classes else ():
         people = pooled.people[1:, part]
         # Closed columns are known together, as the difference between all rows and the other outcomes.
-        together = (np.max if rule.has_groups else np.sum)(people[closed[1:]], axis=0, initial=0)
+        of_closed = people[closed[1:]]
+        together = of_closed.max(axis=0, initial=0) if rule.has_groups else of_closed.sum(axis=0)
         hidden = np.any([plan.cells[part], *map(rule.withhold, [*people[~closed[1:]], together])], axis=0)
         rows[1:, part][:, hidden] = np.nan
         tables = [

@@ -12,14 +12,13 @@ and only then do sites send counts.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from quorate.tasks.records import Floats
 
-Mask: TypeAlias = NDArray[np.bool_]
+type Mask = NDArray[np.bool_]
 
 MANY_VALUES = 4
 """The number of distinct values at which a size, a mean and a standard deviation no longer determine their counts."""

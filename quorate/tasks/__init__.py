@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor, nn
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from quorate.tasks.models.identity import BaseIdentity
     from quorate.tasks.records import TaskRecords
 
-AnyData: TypeAlias = "Data | Dataset[Any] | Sized | Iterable[Any]"
+type AnyData = "Data | Dataset[Any] | Sized | Iterable[Any]"
 """Data in any form that a task converts: (x, y), a data set, a DataLoader, or a mapping of columns."""
 
 RECORDED = frozenset(["step", "clock_seconds", "wall_seconds", "bytes", "train_loss", "test_loss", "ranks"])

@@ -8,7 +8,7 @@ import io
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,12 +22,10 @@ GRADIENT = 8.0
 _WIDTH = 16
 _WHOLE = 1 << 22  # entries up to which an optimizer whose miniature fails is tried at its full size
 
-_Found = TypeVar("_Found")
 
-
-def try_miniatures(
-    optimizer: Optimizer, observe: Callable[[Callable[..., Optimizer]], _Found], needs_all: bool = True
-) -> tuple[list[_Found], str]:
+def try_miniatures[Found](
+    optimizer: Optimizer, observe: Callable[[Callable[..., Optimizer]], Found], needs_all: bool = True
+) -> tuple[list[Found], str]:
     """Return what a function finds with a maker of miniatures, without and with the state, and the last error.
 
     Args:
@@ -38,7 +36,7 @@ def try_miniatures(
         widths.append(None)
     # A constructor may have put master weights into the state. But after many steps, a state hides a slow pull.
     with_state = [False, True] if optimizer.state else [False]
-    found: list[_Found] = []
+    found: list[Found] = []
     failure = ""
     for width in widths:
         for keeps_state in with_state:

@@ -15,7 +15,7 @@ from quorate.network.addresses import format_address
 from quorate.network.identity import x509
 from quorate.volunteers import messages
 from quorate.volunteers.address import JoinAddress
-from quorate.volunteers.messages import MAX_ANSWER, M
+from quorate.volunteers.messages import MAX_ANSWER
 
 _TIMEOUT = 30.0  # seconds without any byte
 _BLOCK = 1 << 16  # bytes
@@ -63,7 +63,7 @@ class EnrolmentClient:
             )
         return found
 
-    def get(self, path: str, kind: type[M]) -> M:
+    def get[M: messages.Sent](self, path: str, kind: type[M]) -> M:
         """Send a GET request, and parse the server's answer as a message of type `kind`.
 
         Raises:
@@ -71,7 +71,7 @@ class EnrolmentClient:
         """
         return messages.read(kind, self._request(self._tls, "GET", path), "the server")
 
-    def post(self, path: str, message: messages.Sent, kind: type[M]) -> M:
+    def post[M: messages.Sent](self, path: str, message: messages.Sent, kind: type[M]) -> M:
         """Send a message, and return the answer; see `get`."""
         return messages.read(
             kind, self._request(self._tls, "POST", path, message.model_dump_json().encode()), "the server"

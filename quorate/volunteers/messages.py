@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -19,7 +19,6 @@ MAX_ANSWER = 1 << 20
 MAX_NAME = 40
 """The maximum number of characters in a volunteer's name."""
 
-M = TypeVar("M", bound="Sent")
 Pem = Annotated[str, Field(max_length=4000)]
 
 
@@ -112,7 +111,7 @@ class Refusal(Sent):
     hint: str | None = Field(default=None, max_length=2000)
 
 
-def read(kind: type[M], content: bytes, sender: str) -> M:
+def read[M: Sent](kind: type[M], content: bytes, sender: str) -> M:
     """Parse and validate a JSON message of type `kind`.
 
     Args:

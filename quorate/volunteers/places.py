@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from quorate.core.errors import RunError
 from quorate.engines.grpc.server import FederationServer
 
-T = TypeVar("T")
 HOLD = 600.0
 """Seconds for which an absent volunteer's client number is reserved, even if newcomers want it."""
 _ANSWER_SECONDS = 10.0  # for the event loop to answer
@@ -50,7 +48,7 @@ class VolunteerPlaces:
         """Return why clients are excluded, by registration."""
         return self.on_loop(self.server.places.exclusions)
 
-    def on_loop(self, function: Callable[[], T]) -> T:
+    def on_loop[T](self, function: Callable[[], T]) -> T:
         """Call a function on the event loop.
 
         Raises:

@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.distributed.distributed_c10d import Store
 
@@ -28,8 +28,6 @@ from quorate.core.errors import RunError
 from quorate.core.log import print_event
 from quorate.core.torchrun import under_torchrun
 from quorate.engines.processes.process_group import torchrun_store
-
-_T = TypeVar("_T")
 
 WORKER = [sys.executable, "-m", "quorate.cli.machine_check"]
 PATIENCE = 10.0
@@ -44,12 +42,12 @@ class LostContact(Exception):
     """The supervisors of some ranks don't answer."""
 
 
-def _call_store(call: Callable[[], _T], until: float) -> _T:
+def _call_store[T](call: Callable[[], T], until: float) -> T:
     """Return the result of a function that uses the store, or raise `LostContact` shortly after a deadline.
 
     If a link drops all packets, the store's calls ignore its timeout and all signals. So they run in a thread.
     """
-    outcome: Future[_T] = Future()
+    outcome: Future[T] = Future()
 
     def run() -> None:
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -22,8 +22,6 @@ from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.sockets import GroupSockets, connected_sockets
 from quorate.engines.trace import Trace
-
-T = TypeVar("T")
 
 
 class EpochEnded(PeerError, RuntimeError):
@@ -136,7 +134,7 @@ class ElasticNode(ProcessNode):
         since = self._waiting_since
         return self._step, time.monotonic() - since if since else 0.0
 
-    def start_call(
+    def start_call[T](
         self,
         what: str,
         begin: Callable[[], Any],
@@ -157,7 +155,7 @@ class ElasticNode(ProcessNode):
 
         return super().start_call(what, begin_timed, lambda timed: finish(timed.work), record, members)
 
-    def connect_group(self, connect: Callable[[], T]) -> T:
+    def connect_group[T](self, connect: Callable[[], T]) -> T:
         """Connect a group, whose pending calls fail when the epoch ends, like those of all members."""
         before = connected_sockets()
         connected = connect()
@@ -188,7 +186,7 @@ class ElasticNode(ProcessNode):
         if reason is not None:
             raise EpochEnded(reason)
 
-    def collective(self, what: str, call: Callable[[], T]) -> T:
+    def collective[T](self, what: str, call: Callable[[], T]) -> T:
         """Run a function that calls torch.distributed collectives directly, tracking the wait for the failure detector.
 
         Raises:

@@ -8,15 +8,12 @@ import socket
 import struct
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines.processes.sockets import connected_sockets, duplicate, peer_port
-
-T = TypeVar("T")
 
 REPLY_TIMEOUT = 1.0  # seconds for a reply of the lighthouse or the store
 _DNS_RETRY = 5.0  # seconds after which the system's resolver repeats a lost query
@@ -72,7 +69,7 @@ def duration(seconds: float) -> datetime.timedelta:
     return datetime.timedelta(seconds=seconds)
 
 
-def with_timeout(seconds: float, function: Callable[[], T]) -> T:
+def with_timeout[T](seconds: float, function: Callable[[], T]) -> T:
     """Call a function that may hang in a daemon thread, and wait at most `seconds` for its result.
 
     Raises:

@@ -10,7 +10,7 @@ import contextlib
 import warnings
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -39,8 +39,6 @@ from quorate.federated.client import Client, ClientTask
 from quorate.federated.local import Train
 from quorate.federated.round_log import RoundLog
 from quorate.privacy.secure_aggregation import KINDS as SECURE_KINDS
-
-T = TypeVar("T")
 
 
 class FederationSimulator:
@@ -114,7 +112,7 @@ class FederationSimulator:
 
             self.auditors = SimulatedAuditors(clients)
 
-    def run(self, program: Callable[[Server], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, program: Callable[[Server], Coroutine[Any, Any, T]]) -> T:
         """Run the program to its end.
 
         Raises:
@@ -353,12 +351,14 @@ class FederationSimulator:
         self._round = round
         self._trace.end(self.size, self.now())
         self._rounds.finish_round(round, self.now(), state, used, weights)
-        own: Tree = {}
+        own: dict[str, Tensor | Tree] = {}
         if self.should_checkpoint(round):
             memories = {str(client): memory for client, memory in self._memories.items()}
             own = {"memories": memories, "traffic": self._requests.state()}
-            own |= {"shut_out": torch.tensor(sorted(self._excluded))} if self._excluded else {}
-            own |= {} if self._clients.protected is None else {"secure": self._save_secure_aggregation()}
+            if self._excluded:
+                own["shut_out"] = torch.tensor(sorted(self._excluded))
+            if self._clients.protected is not None:
+                own["secure"] = self._save_secure_aggregation()
         self._recorder.commit(0, round, self.now(), loss, state, own, metrics)
 
     def should_checkpoint(self, round: int) -> bool:

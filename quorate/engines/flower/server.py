@@ -10,7 +10,7 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from math import inf
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines import Recorder, make_stop_error
@@ -24,7 +24,6 @@ from quorate.federated.round_log import RoundLog
 from quorate.network.serialization import Blob
 from quorate.privacy.secure_aggregation import KINDS as SECURE_KINDS
 
-T = TypeVar("T")
 _CHUNK = 1 << 20  # bytes that are read at once
 
 
@@ -66,7 +65,7 @@ class FlowerServer(StoredRounds):
         self._last_broadcast: tuple[Request, TaskHeader, bytes] | None = None
         self._present: list[int] = []
 
-    def run(self, program: Callable[[Server], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, program: Callable[[Server], Coroutine[Any, Any, T]]) -> T:
         """Run the program to its end.
 
         Raises:

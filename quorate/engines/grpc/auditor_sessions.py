@@ -18,7 +18,7 @@ from quorate.engines.grpc.server import FederationServer, wait_until
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.federated import Reply, Request
 from quorate.federated.protected_updates import NAME, OPENING
-from quorate.network.frames import H, MalformedMessage, frame, unframe
+from quorate.network.frames import MalformedMessage, MessageHeader, frame, unframe
 from quorate.network.identity.credentials import AccessDenied, ServerIdentity
 from quorate.network.serialization import Blob
 
@@ -247,7 +247,7 @@ async def _receive(context: Any) -> bytes:
     return data
 
 
-def _parse(data: bytes, expected: type[H]) -> H:
+def _parse[H: MessageHeader](data: bytes, expected: type[H]) -> H:
     """Return a message's header; raise `MalformedMessage` if it is of another kind, or invalid."""
     header, _ = unframe(data, (expected,))
     assert isinstance(header, expected)

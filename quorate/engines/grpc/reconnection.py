@@ -6,7 +6,7 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import grpc
 
@@ -19,8 +19,6 @@ from quorate.network.channels import back_off, is_certificate_mismatch
 from quorate.network.frames import MalformedMessage
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
-
-T = TypeVar("T")
 
 _CONNECTION_ERRORS = (
     ServerUnreachable,
@@ -47,7 +45,7 @@ class RetryLimits(NamedTuple):
     hint: str
 
 
-class ReconnectingClient(ABC, Generic[T]):
+class ReconnectingClient[T](ABC):
     """A client that tries its server's addresses in turn, with exponential back-off.
 
     A subclass sets `_last_contact` whenever it hears from the server, which resets the back-off and the timeout.
@@ -115,15 +113,15 @@ class ReconnectingClient(ABC, Generic[T]):
         """Return the limits for the current outage, given the user's `--give-up`."""
         return RetryLimits(give_up, self._settings.reconnect_most, "a larger --give-up")
 
-    def _raise_own_error(self, has_tried_all: bool) -> None:
+    def _raise_own_error(self, has_tried_all: bool) -> None:  # noqa: B027
         """After an address has failed, raise an error of this client that makes further attempts pointless."""
 
-    def _explain_missing_server(self) -> None:
+    def _explain_missing_server(self) -> None:  # noqa: B027
         """Log advice after the very first attempt has failed."""
 
     def _is_in_active_hours(self) -> bool:
         """Return whether the client wants to be connected now; otherwise a lost connection is no outage."""
         return True
 
-    async def _wait_for_active_hours(self) -> None:
+    async def _wait_for_active_hours(self) -> None:  # noqa: B027
         """Sleep until the client wants to be connected."""

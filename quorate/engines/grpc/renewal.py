@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -23,7 +23,6 @@ from quorate.network.identity import expiry, provisioning, x509
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity, manual_renewal_hint
 from quorate.network.identity.expiry import Reminders
 
-T = TypeVar("T")
 METHOD = "Renew"
 _BYTES = 1 << 16  # of a request, at most
 _TIMEOUT = 10.0  # seconds for an answer
@@ -63,7 +62,7 @@ def handler(identity: ServerIdentity) -> Any:
     return grpc.unary_unary_rpc_method_handler(renew)
 
 
-async def while_renewing(
+async def while_renewing[T](
     main: Coroutine[Any, Any, T], identity: ClientIdentity, settings: FederationSettings, log: Callable[[str], None]
 ) -> T:
     """Await a coroutine and return its result, keeping the client's certificate valid meanwhile; see `keep_valid`."""

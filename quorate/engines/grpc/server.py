@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from quorate.core.errors import QuorateError, RunError, Stopped
 from quorate.core.log import Problem
@@ -49,7 +49,6 @@ from quorate.privacy.secure_aggregation import KINDS as SECURE_KINDS
 if TYPE_CHECKING:
     from quorate.federated.auditing.upload_audits import Auditors
 
-T = TypeVar("T")
 _RECONNECT_SECONDS = 2.0  # at the end of a run, for clients that have just been disconnected
 _DELIVERY_SECONDS = 10.0  # at the end of a run, for connected clients to receive the measures
 _POLL_SECONDS = 0.05
@@ -76,7 +75,7 @@ class Await:
         return (yield self)
 
 
-def start_program(
+def start_program[T](
     program: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, located: Callable[[QuorateError], RunError]
 ) -> Future[T]:
     """Run a program in a thread of its own, with one torch thread.
@@ -91,12 +90,12 @@ def start_program(
     return result
 
 
-def _run_on_loop(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+def _run_on_loop[T](coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
     """Run a coroutine on the event loop, and block this thread until it has a result."""
     return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
 
 
-def _drive(
+def _drive[T](
     program: Coroutine[Any, Any, T],
     loop: asyncio.AbstractEventLoop,
     located: Callable[[QuorateError], RunError],
@@ -393,7 +392,7 @@ class FederationServer(StoredRounds):
         violations = {str(each): count for each, count in self.on_loop(self.places.violations).items()}
         return {"offences": violations, "samples": self._contributions.commit(used)}
 
-    def on_loop(self, function: Callable[[], T], timeout: float | None = None) -> T:
+    def on_loop[T](self, function: Callable[[], T], timeout: float | None = None) -> T:
         """Call a function on the event loop, from another thread, and wait for its result.
 
         Args:
@@ -478,7 +477,7 @@ class FederationServer(StoredRounds):
         """Return the number of samples that each client has contributed, by registration; thread-safe."""
         return self._contributions.sums()
 
-    async def run(self, program: Callable[[Server], Coroutine[Any, Any, T]]) -> T:
+    async def run[T](self, program: Callable[[Server], Coroutine[Any, Any, T]]) -> T:
         """Run the program to its end.
 
         Raises:

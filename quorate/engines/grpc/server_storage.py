@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from secrets import token_hex
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from pydantic import TypeAdapter
@@ -50,7 +50,6 @@ from quorate.network.serialization import (
     sync_file,
 )
 
-T = TypeVar("T")
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS asked (
@@ -423,7 +422,7 @@ class ServerStore:
         """Assign a client number to a new registration; may be called from any thread."""
         self._registrations[client] = registration
 
-    def _key_by_client_number(self, rows: Iterable[tuple[int, T]]) -> dict[int, T]:
+    def _key_by_client_number[T](self, rows: Iterable[tuple[int, T]]) -> dict[int, T]:
         """Re-key (registration, value) rows by client number, dropping clients whose number has been reassigned."""
         found = dict[int, T]()
         for key, value in rows:

@@ -6,15 +6,13 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
 from quorate.engines.grpc.broadcast import Broadcast
 from quorate.engines.grpc.protocol import Chunk, Hello, Refusal, read_hello
 from quorate.network.frames import MalformedMessage, MessageHeader, frame, unframe
-
-T = TypeVar("T")
 
 
 class StreamClosed(Exception):
@@ -142,7 +140,7 @@ class ClientStream:
         except TimeoutError:
             return None
 
-    async def _await_unless_closed(self, awaitable: Awaitable[T]) -> T:
+    async def _await_unless_closed[T](self, awaitable: Awaitable[T]) -> T:
         """Await a read; raise `StreamClosed` if the server closes the stream first."""
         reading: asyncio.Future[Any] = asyncio.ensure_future(awaitable)
         try:

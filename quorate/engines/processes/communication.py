@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import torch
 import torch.distributed as dist
@@ -50,8 +50,6 @@ from quorate.engines.processes.standstill import StandstillCheck, WaitingWorker,
 from quorate.engines.processes.two_hops import TwoHops
 from quorate.engines.processes.unawaited_sends import UnawaitedSends
 from quorate.engines.trace import Trace
-
-T = TypeVar("T")
 
 
 def _block(work: Work[Any]) -> None:
@@ -92,7 +90,7 @@ class Worker(Node, WaitingWorker, Protocol):
     def count_call(self) -> None:
         """Count a communication call; heartbeats carry this count, to show whether a rank is late."""
 
-    def start_call(
+    def start_call[T](
         self,
         what: str,
         begin: Callable[[], Any],
@@ -131,7 +129,7 @@ class Worker(Node, WaitingWorker, Protocol):
     ) -> PeerError:
         """Return the error of a failed call, which names the ranks that have failed or are late."""
 
-    def connect_group(self, connect: Callable[[], T]) -> T:
+    def connect_group[T](self, connect: Callable[[], T]) -> T:
         """Call `connect`, which connects a subgroup's process group on its own thread, and return its result."""
 
     def _connect_hops(self, ranks: tuple[int, ...], rank: int) -> TwoHops:
@@ -546,7 +544,7 @@ class Communication:
             hops = self._wait_for_hops(connect)
         return hops or GroupHops(self)
 
-    def _wait_for_hops(self, wait: Callable[[], T], sent_bytes: int = 0) -> T:
+    def _wait_for_hops[T](self, wait: Callable[[], T], sent_bytes: int = 0) -> T:
         """Return the result of a wait for such hops; its failure names the ranks that have failed or are late."""
         what = "reduce_scatter"
         self._worker.count_call()

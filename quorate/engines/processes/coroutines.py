@@ -11,12 +11,10 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class Work(Generic[T]):
+class Work[T]:
     """The future of a call that is in progress.
 
     Args:
@@ -46,7 +44,7 @@ class Work(Generic[T]):
         return self._result
 
 
-def completed_work(result: T) -> Work[T]:
+def completed_work[T](result: T) -> Work[T]:
     """Return a `Work` that is already complete with this result."""
     work = Work(lambda: result)
     work.wait()
@@ -81,7 +79,7 @@ class OrderedCompletion:
             self._completed += 1
 
 
-def drive(coroutine: Coroutine[Any, Any, T], awaited: Work[Any] | None = None) -> T:
+def drive[T](coroutine: Coroutine[Any, Any, T], awaited: Work[Any] | None = None) -> T:
     """Run a coroutine to completion, blocking at every await; an error of a future is raised in the coroutine.
 
     Args:
@@ -101,7 +99,7 @@ def drive(coroutine: Coroutine[Any, Any, T], awaited: Work[Any] | None = None) -
         return stop.value  # type: ignore[no-any-return]
 
 
-class StartedCoroutine(Generic[T]):
+class StartedCoroutine[T]:
     """A coroutine that has run to its first await, and is resumed by one await at a time."""
 
     result: T
@@ -130,7 +128,7 @@ class StartedCoroutine(Generic[T]):
             self.ended, self.result = True, stop.value
 
 
-def interleave(started: Sequence[StartedCoroutine[T]]) -> list[T]:
+def interleave[T](started: Sequence[StartedCoroutine[T]]) -> list[T]:
     """Run coroutines to completion in round-robin order, one await each, so that their communication overlaps.
 
     The order is deterministic: ranks that start equal coroutines in one order issue their collectives in one order.
@@ -176,7 +174,7 @@ class CoroutineThreads:
         finally:
             lock.acquire()
 
-    def defer(self, run: Callable[[], T]) -> Work[T]:
+    def defer[T](self, run: Callable[[], T]) -> Work[T]:
         """Queue a computation to run later, in order.
 
         It runs when its result is awaited, or before this coroutine waits for anything.
@@ -201,7 +199,7 @@ class CoroutineThreads:
         while queue:
             queue[0].wait()
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> Work[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> Work[T]:
         """Run a coroutine to its first await now; it is resumed when its result is awaited."""
         try:
             awaited = coroutine.send(None)
@@ -215,7 +213,7 @@ class CoroutineThreads:
 
         return Work(resume)
 
-    def start(self, coroutine: Coroutine[Any, Any, T]) -> Work[T]:
+    def start[T](self, coroutine: Coroutine[Any, Any, T]) -> Work[T]:
         """Start a coroutine in the background."""
         if self._lock is None:
             self._lock = threading.Lock()

@@ -103,7 +103,7 @@ class GroupBackends:
         self._connect_timeout = self._timeout
         if not replaces_default:
             self._connect_timeout = min(self._timeout, _CONNECT_TIMEOUT)
-            store = store.clone()  # type: ignore[attr-defined]
+            store = store.clone()
         self._made: dict[str, Any] = {}
         self._error: Exception | None = None
         self._ready, self._closed = threading.Event(), threading.Event()

@@ -102,7 +102,7 @@ class HeartbeatMonitor:
         self._is_requested = False
         self._writer = store
         with suppress(RuntimeError):  # a custom store may not implement `clone`
-            self._writer = store.clone()  # type: ignore[attr-defined]  # a slow read blocks its own connection
+            self._writer = store.clone()  # a slow read blocks its own connection
         self._last: dict[int, tuple[int | None, float]] = {}  # by rank: last counter, and when it was first seen
         self._lock = threading.Lock()
         self._stop = threading.Event()
@@ -146,7 +146,7 @@ class HeartbeatMonitor:
     @cached_property
     def _timed_store(self) -> Store:
         """A connection on which no other call is waiting."""
-        store: Store = self._store.clone()  # type: ignore[attr-defined]
+        store: Store = self._store.clone()
         return store
 
     def _time_round_trip(self) -> None:

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,7 +22,6 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.packing import concatenate_bytes, split
 from quorate.engines.processes.point_to_point import GROUP_TAG
 
-T = TypeVar("T")
 Machines = Sequence[Sequence[int]]
 """The ranks of each machine, in the order of their first ones."""
 
@@ -87,7 +86,7 @@ class MachineNode:
         """Return a context for calls that not all processes make; by their counts, they tell who waits for whom."""
         return self.process._count_calls_as(count)
 
-    def _call(self, start: Callable[[Any], Work[Any]], pass_on: Callable[[Any], T]) -> Work[T]:
+    def _call[T](self, start: Callable[[Any], Work[Any]], pass_on: Callable[[Any], T]) -> Work[T]:
         """Start a call on the first process. When it is awaited, `pass_on` gets its result, and None elsewhere."""
         with self.count_calls_within(1):
             work = None if self._across is None else start(self._across)

@@ -17,7 +17,7 @@ import zlib
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -44,8 +44,6 @@ from quorate.engines.processes.socket_mesh import SocketMesh
 from quorate.engines.processes.store_polling import StoreGather
 from quorate.engines.processes.two_hops import TwoHops
 from quorate.engines.trace import Trace
-
-T = TypeVar("T")
 
 _NODES = itertools.count()  # nodes without a store of their own share the default one
 _POLL = 0.02  # seconds between two reads of the store
@@ -234,7 +232,7 @@ class ProcessNode(RealRank, Communication):
             return get_default_store()
         return self._store
 
-    def connect_group(self, connect: Callable[[], T]) -> T:
+    def connect_group[T](self, connect: Callable[[], T]) -> T:
         """Call the function that connects a subgroup's backend, and return its result; subclasses may wrap it."""
         return connect()
 
@@ -293,7 +291,7 @@ class ProcessNode(RealRank, Communication):
         """Return whether a peer's heartbeat shows that the peer is blocked in the named call."""
         return self.heartbeats is not None and self.heartbeats.current_activity(peer) == f"{_WAITING_IN}{call}"
 
-    def start_call(
+    def start_call[T](
         self,
         what: str,
         begin: Callable[[], Any],
@@ -464,7 +462,7 @@ class ProcessNode(RealRank, Communication):
         """Set the number of steps done, for error messages."""
         self._step = step
 
-    def run(self, program: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, program: Coroutine[Any, Any, T]) -> T:
         """Run this rank's program to completion.
 
         Raises:

@@ -95,7 +95,7 @@ class PeerConnections:
             self._opened = True
             atexit.register(self.close)
             for peer in self._ready:
-                self._start_thread(peer, partial(self._serve, peer, self._store.clone()))  # type: ignore[attr-defined]
+                self._start_thread(peer, partial(self._serve, peer, self._store.clone()))
 
     def _start_thread(self, peer: int, run: Callable[[], None]) -> None:
         """Run a function in a daemon thread, and record the thread as belonging to a peer's connection."""

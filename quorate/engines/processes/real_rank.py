@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from secrets import randbits
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -17,8 +17,6 @@ from quorate.core.trees import Tree
 from quorate.engines import Recorder, make_stop_error
 from quorate.engines.processes.coroutines import CoroutineThreads, Work
 from quorate.engines.trace import Trace
-
-T = TypeVar("T")
 
 
 class RealRank:
@@ -37,7 +35,7 @@ class RealRank:
         """Return a new random generator seeded from the operating system, which no other rank can reproduce."""
         return Rand(randbits(63))
 
-    def compute(self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False) -> Work[T]:
+    def compute[T](self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False) -> Work[T]:
         """Defer a function until its result is awaited, or until the program waits for anything else."""
 
         def run_and_trace() -> T:
@@ -62,11 +60,11 @@ class RealRank:
 
         return self._coroutines.defer(run_and_trace)
 
-    def spawn(self, program: Coroutine[Any, Any, T]) -> Work[T]:
+    def spawn[T](self, program: Coroutine[Any, Any, T]) -> Work[T]:
         """Run a coroutine to its first await now; the rest runs when the returned `Work` is awaited."""
         return self._coroutines.spawn(program)
 
-    def background(self, program: Coroutine[Any, Any, T]) -> Work[T]:
+    def background[T](self, program: Coroutine[Any, Any, T]) -> Work[T]:
         """Start a coroutine in its own thread, and return a `Work` for its result."""
         return self._coroutines.start(program)
 

@@ -14,14 +14,12 @@ from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from math import inf
 from types import CodeType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from quorate.engines.simulator.network import Network
 
-T = TypeVar("T")
 
-
-class Future(Generic[T]):
+class Future[T]:
     """The result of a call on a node, which a program awaits.
 
     Args:

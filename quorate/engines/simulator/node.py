@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
@@ -39,8 +39,6 @@ from quorate.engines.trace import Trace
 if TYPE_CHECKING:
     from quorate.engines.simulator.aliasing_checks import AliasingChecker
     from quorate.exchange.exchange import Exchange
-
-T = TypeVar("T")
 
 
 class MembershipChange(Exception):
@@ -221,7 +219,9 @@ class SimulatedNode:
         """Return this rank's secret random stream, which in a simulation is derived from the run's seed."""
         return self.environment.rand.fold("secret", self.rank)
 
-    def compute(self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False) -> Awaitable[T]:
+    def compute[T](
+        self, function: Callable[..., T], *args: Any, samples: float = 0, donate: bool = False
+    ) -> Awaitable[T]:
         """Schedule a computation; the processor runs one at a time, in the order of the calls."""
         future: Future[T] = Future("compute", self.unawaited, Request(function, args, donate))
         start = self.now()
@@ -294,13 +294,13 @@ class SimulatedNode:
         self.begin(self.environment.collectives.join, self.rank, message, future, messages=peers)
         return future
 
-    def spawn(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def spawn[T](self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Start a coroutine as a concurrent task of this rank, and return the future of its result."""
         future: Future[T] = Future("spawn", self.unawaited)
         self._start(program, future)
         return future
 
-    def background(self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def background[T](self, program: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Start a coroutine as a background task of this rank, and return the future of its result."""
         future: Future[T] = Future("background", self.unawaited)
         self._start(program, future)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from quorate.core.cluster import Cluster, sites_among
 from quorate.core.errors import RunError
@@ -29,7 +29,6 @@ from quorate.engines.trace import Trace
 if TYPE_CHECKING:
     from quorate.engines.simulator.failures import Epoch
 
-T = TypeVar("T")
 
 _NAMED = 8  # ranks that an error message names
 
@@ -113,7 +112,7 @@ class Simulator:
         """The current virtual time in seconds."""
         return self.environment.loop.clock
 
-    def run(self, program: Callable[[SimulatedNode], Coroutine[Any, Any, T]]) -> list[T]:
+    def run[T](self, program: Callable[[SimulatedNode], Coroutine[Any, Any, T]]) -> list[T]:
         """Run the program on every rank until all have ended.
 
         Returns:

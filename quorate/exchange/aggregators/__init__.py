@@ -19,13 +19,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torch import Tensor
 
 from quorate.core.messages import Visibility
-
-F = TypeVar("F", bound=Callable[..., Tensor])
 
 
 class Aggregator(Protocol):
@@ -35,7 +33,7 @@ class Aggregator(Protocol):
         """Combine updates of shape (n, d), weighted by (n,) if given, into one of shape (d,)."""
 
 
-def needs(visibility: Visibility) -> Callable[[F], F]:
+def needs[F: Callable[..., Tensor]](visibility: Visibility) -> Callable[[F], F]:
     """Declare whether an aggregator needs the sum of the updates only, or each one."""
 
     def declare(aggregator: F) -> F:
@@ -46,7 +44,7 @@ def needs(visibility: Visibility) -> Callable[[F], F]:
     return declare
 
 
-def withstands(max_f: Callable[[int], int]) -> Callable[[F], F]:
+def withstands[F: Callable[..., Tensor]](max_f: Callable[[int], int]) -> Callable[[F], F]:
     """Declare the largest f that an aggregator's theorem allows for n updates; negative if n is too small."""
 
     def declare(aggregator: F) -> F:
@@ -57,7 +55,7 @@ def withstands(max_f: Callable[[int], int]) -> Callable[[F], F]:
     return declare
 
 
-def given(*names: str) -> Callable[[F], F]:
+def given[F: Callable[..., Tensor]](*names: str) -> Callable[[F], F]:
     """Declare the keyword arguments that are passed in every round: "last", "rand" and "tensors"."""
 
     def declare(aggregator: F) -> F:
@@ -68,7 +66,7 @@ def given(*names: str) -> Callable[[F], F]:
     return declare
 
 
-def trusts(name: str, **as_peer: Any) -> Callable[[F], F]:
+def trusts[F: Callable[..., Tensor]](name: str, **as_peer: Any) -> Callable[[F], F]:
     """Declare an aggregator's keyword argument that holds the row index of a trusted update.
 
     Args:

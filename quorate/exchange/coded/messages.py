@@ -41,7 +41,8 @@ def _get_heads(section: Section, records: np.ndarray) -> np.ndarray:
     if isinstance(section.code, Exact):
         return records.view(f"<f{section.code.dtype.itemsize}")
     scales = np.ascontiguousarray(records[:, :SCALE_BYTES]).view("<u2")
-    return (scales.astype("<u4") << 16).view("<f4")
+    heads: np.ndarray = (scales.astype("<u4") << 16).view("<f4")
+    return heads
 
 
 def are_finite(form: Format, records: Records) -> bool:

@@ -9,11 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torch import Tensor
-
-F = TypeVar("F", bound=Callable[..., Tensor])
 
 
 class PreAggregator(Protocol):
@@ -23,7 +21,7 @@ class PreAggregator(Protocol):
         """Return the updates (m, d) to aggregate, from the updates (n, d) of the workers."""
 
 
-def changes_rows(rows: Callable[..., int]) -> Callable[[F], F]:
+def changes_rows[F: Callable[..., Tensor]](rows: Callable[..., int]) -> Callable[[F], F]:
     """Declare that a pre-aggregator's output rows are not individual workers'; `rows(n, **settings)` is their count."""
 
     def declare(pre_aggregator: F) -> F:

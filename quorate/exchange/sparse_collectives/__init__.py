@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
@@ -36,8 +36,6 @@ from quorate.exchange.codecs.error_feedback import (
     unwrap_codecs,
 )
 from quorate.exchange.encoding import index_coding
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 AT_ONCE = 16
 """The largest number of sparse collectives of a worker that may run at once."""
@@ -182,7 +180,7 @@ class SparseCost(Protocol):
         """
 
 
-def lossy(collective: F) -> F:
+def lossy[F: Callable[..., Any]](collective: F) -> F:
     """Declare that a sparse collective drops entries from the sum, so that it needs error feedback."""
     collective.lossy = True  # type: ignore[attr-defined]
     return collective
@@ -193,7 +191,7 @@ def is_lossy(collective: Any) -> bool:
     return bool(getattr(getattr(collective, "func", collective), "lossy", False))
 
 
-def _for_quantizers(collective: F) -> F:
+def _for_quantizers[F: Callable[..., Any]](collective: F) -> F:
     """Declare that a collective sums the blocks of a quantiser, not the entries of a sparsifier."""
     collective.sums_blocks = True  # type: ignore[attr-defined]
     return collective

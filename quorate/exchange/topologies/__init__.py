@@ -19,17 +19,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
 from math import fsum
-from typing import Any, TypeVar
+from typing import Any
 
 Neighbors = Sequence[tuple[int, float]]
 """(peer, weight) in the order of ranks; read-only, because it may be cached."""
 
 Topology = Callable[[int, int, int], Neighbors]
 
-T = TypeVar("T", bound=Callable[..., Neighbors])
 
-
-def periodic(period: int | Callable[[int], int]) -> Callable[[T], T]:
+def periodic[T: Callable[..., Neighbors]](period: int | Callable[[int], int]) -> Callable[[T], T]:
     """Declare the period of a topology in steps: a number, 1 if it never changes, or a function of the size.
 
     Raises:

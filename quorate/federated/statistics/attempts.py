@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -38,7 +38,6 @@ from quorate.privacy.secure_aggregation import (
 )
 from quorate.statistics.base import Wrapper
 
-T = TypeVar("T")
 _NEXT_ROUND = "study round"  # the name of the server's note
 
 
@@ -137,7 +136,7 @@ class Attempts:
         uploads = [Upload(site, self._round, 1, partial(replies[site].__getitem__, MASKED)) for site in sites]
         return await self._run_protocol(protocol.recover(uploads, words, self._sums.size), sites)
 
-    async def _run_protocol(self, steps: Steps[T], sites: Sequence[int]) -> T:
+    async def _run_protocol[T](self, steps: Steps[T], sites: Sequence[int]) -> T:
         """Run all phases of a protocol's generator and return its result; raise `Incomplete` if a site is missing."""
         replies: Replies | None = None
         try:

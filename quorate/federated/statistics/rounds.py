@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -21,7 +20,6 @@ from quorate.federated.statistics.messages import REASONS, Format, Reason, Sums,
 from quorate.federated.statistics.stored_answers import load_answers, save_answers
 from quorate.statistics import Answers, Procedure, Query, Statistic
 
-T = TypeVar("T")
 _SITES = "study sites"  # the name of the server's note with the sites and the notes on others
 _MOST_ERRORS = 2  # of a site that computes one answer
 _MOST_REFUSALS = 8  # of requests for the masks of one sum
@@ -108,7 +106,7 @@ class StatisticsRounds:
         if self._committed > self._restored:
             self._server.commit(self._committed, loss, {"parameters": parameters}, (), metrics)
 
-    async def run(self, procedure: Procedure[T]) -> T:
+    async def run[T](self, procedure: Procedure[T]) -> T:
         """Run a procedure, and return its result.
 
         Raises:
@@ -124,7 +122,7 @@ class StatisticsRounds:
                 return result
             answers = await self._answer(query)
 
-    async def run_if_possible(self, procedure: Procedure[T]) -> T | None:
+    async def run_if_possible[T](self, procedure: Procedure[T]) -> T | None:
         """Run a procedure that the run can do without; if it fails, return None, and add the reason to `notes`."""
         try:
             return await self.run(procedure)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Generator, Mapping, Sequence
 from math import inf
-from typing import TypeVar
 
 import torch
 
@@ -18,8 +17,7 @@ from quorate.programs.rounds.messages import (
     Reply,
 )
 
-_T = TypeVar("_T")
-Waiting = Generator[None, None, _T]
+type Waiting[T] = Generator[None, None, T]
 """Yields as long as it waits for replies."""
 Tensors = Mapping[str, Message]
 
@@ -36,9 +34,9 @@ def read_bytes(tensors: Tensors, name: str) -> bytes:
     return tensors[name][0].numpy().tobytes()
 
 
-def run_together(tasks: Sequence[Waiting[_T]]) -> Waiting[list[_T]]:
+def run_together[T](tasks: Sequence[Waiting[T]]) -> Waiting[list[T]]:
     """Wait for several tasks at once."""
-    results: dict[int, _T] = {}
+    results: dict[int, T] = {}
     while True:
         for number, task in enumerate(tasks):
             if number not in results:

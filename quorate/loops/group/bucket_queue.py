@@ -7,14 +7,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Generic, TypeVar
 
 from quorate.engines.processes.coroutines import StartedCoroutine
 
-T = TypeVar("T")
 
-
-class BucketQueue(Generic[T]):
+class BucketQueue[T]:
     """The exchanges of one step's buckets.
 
     Args:

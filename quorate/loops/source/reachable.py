@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import gc
-import inspect
 import sys
 import sysconfig
 import threading

@@ -18,7 +18,7 @@ from quorate.loops.script.hooks import replace_methods
 from quorate.loops.source.search import is_or_wraps
 
 Closure = Callable[[], Any]
-Step = Generator[Closure | None, None, None]
+Step = Generator[Closure | None]
 """Yields twice: the closure with which the optimizer then updates, and None before the script's post-hooks run."""
 
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from quorate.loops.work.items import is_sequence
 from quorate.loops.work.work import OPEN
 
-_Item = TypeVar("_Item")
 
-
-def split_step(micro_batches: Iterable[_Item]) -> Iterable[_Item]:
+def split_step[Item](micro_batches: Iterable[Item]) -> Iterable[Item]:
     """Divide the micro-batches of one step among the workers, in an iteration of `quorate.split_work`.
 
     Use it if a loop within the iteration accumulates the gradients, and the step follows that loop. A worker then gets

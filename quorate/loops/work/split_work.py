@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from itertools import chain
 from types import FrameType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch.distributed as dist
 
@@ -25,7 +25,6 @@ from quorate.loops.work.stops import INDEX, LoopSource, Stop, passes_items_on, r
 from quorate.loops.work.work import OPEN, UNSPLIT, Work
 from quorate.loops.work.wrappers import Unwrapped, find_first_count, is_bar, show_progress, unwrap, wrap_loader_within
 
-_Item = TypeVar("_Item")
 # The script may test its count where its source does not show that, counting from 0 or from 1.
 _USUAL_STOPS = (Stop(INDEX, 0, 50), Stop(INDEX, -1, 50))
 _PREFETCHED = 2  # items that a generator may load before it yields them
@@ -33,7 +32,7 @@ _FOLLOWERS = ByIterator()
 _NOTHING = object()
 
 
-def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
+def split_work[Item](iterable: Iterable[Item]) -> Iterable[Item]:
     """Share the work of a loop over a loader or a `range` of steps among the workers of `quorate.distributed`.
 
     Each worker gets other batches. A step of all workers counts as several of one machine, as measured in the run. The
@@ -68,7 +67,7 @@ def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
         caller = sys._getframe(1)
         UNSPLIT[:] = [(caller.f_code, caller.f_lineno)]
         return iterable
-    return cast("Iterable[_Item]", _SplitWork(iterable))
+    return cast("Iterable[Item]", _SplitWork(iterable))
 
 
 def _describe_place(frame: FrameType) -> str:

@@ -350,7 +350,7 @@ class Work:
         progress: Progress,
         start: int | None,
         read_source: Callable[[], LoopSource],
-    ) -> Generator[tuple[int, Any], None, None]:
+    ) -> Generator[tuple[int, Any]]:
         """Yield this process's items of a pass, each after its position; afterwards, the workers are one script.
 
         Args:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import inspect
 import itertools
 import sys
@@ -54,7 +53,7 @@ class Unwrapped:
     counter: Any = None
     index: Iterator[Any] | None = None
 
-    def follow(self, items: Iterator[tuple[int, Any]]) -> Generator[Any, None, None]:
+    def follow(self, items: Iterator[tuple[int, Any]]) -> Generator[Any]:
         """Yield what the wrappers would make of a pass's items, and leave them where one machine would."""
         reached = 0
         furthest = 0  # a step that could not be divided after all goes back to the items that it has skipped
@@ -228,7 +227,7 @@ def wrap_loader_within(generator: Any, wrap: Callable[[DataLoader[Any]], Any]) -
 
 def show_progress(
     items: Iterator[tuple[int, Any]], inner: Sequence[Any], outer: Sequence[Any], clock: Clock
-) -> Generator[tuple[int, Any], None, None]:
+) -> Generator[tuple[int, Any]]:
     """Move the bars within a pass to its position. Those around it count for themselves, so their total shrinks."""
     totals = [getattr(each, "total", None) for each in outer]
     shown = 0

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
@@ -22,7 +22,6 @@ from quorate.network.identity import x509
 from quorate.network.identity.client_registry import require_name
 from quorate.network.identity.x509 import KeyPair
 
-T = TypeVar("T")
 _MAX_BYTES = 1 << 16  # of a key, a certificate or a bundle
 
 
@@ -211,7 +210,7 @@ def _is_newer(certificate: str, other: str) -> bool:
     return x509.valid_from(certificate.encode()) > x509.valid_from(other.encode())
 
 
-def _parse_file(validate: Callable[[bytes], T], content: bytes, path: Path, kind: str) -> T:
+def _parse_file[T](validate: Callable[[bytes], T], content: bytes, path: Path, kind: str) -> T:
     """Validate a file's JSON content, and turn a validation error into a `DataError` that names the file."""
     try:
         return validate(content)

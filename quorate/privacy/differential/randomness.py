@@ -59,7 +59,8 @@ def shuffle_entries(values: Tensor, random: Randomness) -> Tensor:
 def uniform(count: int, random: Randomness) -> NDArray[np.float64]:
     """Return uniform numbers in (0, 1], multiples of 2^-53."""
     whole = (np.frombuffer(random(8 * count), dtype="<u8") >> np.uint64(11)) + np.uint64(1)
-    return whole.astype(np.float64) * _UNIT
+    numbers: NDArray[np.float64] = whole.astype(np.float64) * _UNIT
+    return numbers
 
 
 def normal(count: int, random: Randomness) -> NDArray[np.float64]:

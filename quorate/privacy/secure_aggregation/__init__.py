@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message
@@ -21,7 +21,6 @@ from quorate.core.messages import Message
 if TYPE_CHECKING:
     from quorate.core.keys import Signer
 
-T = TypeVar("T")
 
 Words = Message
 """A message of integer tensors (int8, int16 or int32), whose sums wrap around at the word length."""
@@ -141,7 +140,7 @@ class Phase(NamedTuple):
 
 Replies = Mapping[int, Mapping[str, Message]]
 """Tensors by name, of each client that has replied; clients that failed, disconnected or refused are missing."""
-Steps = Generator[Phase, Replies, T]
+type Steps[T] = Generator[Phase, Replies, T]
 
 
 class Upload(NamedTuple):

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from math import prod
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from quorate.core.errors import RunError
 
-T = TypeVar("T")
 Array = NDArray[Any]
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """A party's computation. At each `yield`, what it has written is sent, and the other party's next message arrives."""
 
 SAME_VERSION = "use the same version of quorate on both machines"

@@ -7,14 +7,12 @@ their shards, but they pass through their script together. So they continue with
 from __future__ import annotations
 
 from dataclasses import astuple, is_dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.training.training import Training
 
-T = TypeVar("T")
 
-
-def follow_first_shard(training: Training, value: T) -> T:
+def follow_first_shard[T](training: Training, value: T) -> T:
     """Return the first shard's number, or its dataclass of numbers, texts and tuples."""
     if training.script is None:
         return value

@@ -10,7 +10,7 @@ section 3: the operators f and g.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -27,8 +27,6 @@ from quorate.training.splitting.activations import Activations
 from quorate.training.splitting.divided_layers import DividedLayers, Segment
 from quorate.training.splitting.model_stage import ForwardPass, GradientSum, ModelStage
 
-T = TypeVar("T")
-
 
 class PartPasses:
     """Runs the forward and backward passes of a `ModelStage` on a worker that holds whole layers."""
@@ -38,7 +36,7 @@ class PartPasses:
         self.action = Action(Kind.FORWARD, 0, 0)
         """The schedule's action that the next pass belongs to, for the trace."""
 
-    def _label_for_trace(self, function: Callable[..., T]) -> PipelinePass[T]:
+    def _label_for_trace[T](self, function: Callable[..., T]) -> PipelinePass[T]:
         """Wrap a function with the current action's kind, part and micro-batch, so that the trace shows them."""
         kind, part, micro_batch = self.action
         return PipelinePass(function, kind.value, part, micro_batch)

@@ -6,8 +6,6 @@ See `quorate.privacy.two_party`.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import torch
 from torch import Tensor
 
@@ -39,8 +37,6 @@ from quorate.programs.private_prediction.roles import (
     draw_key,
     receive_count,
 )
-
-T = TypeVar("T")
 
 CLIENT, OWNER = range(2)
 RANKS = 2
@@ -121,7 +117,7 @@ async def _receive_plan(node: Node) -> tuple[Plan, Tensor]:
     return plan, bits
 
 
-async def _run_steps(node: Node, channel: Channel, steps: Steps[T]) -> tuple[T, int]:
+async def _run_steps[T](node: Node, channel: Channel, steps: Steps[T]) -> tuple[T, int]:
     """Run a party's steps, sending and receiving their messages; return the result, and the message count both ways."""
     other, messages = CLIENT + OWNER - node.rank, 0
     while True:
@@ -136,7 +132,7 @@ async def _run_steps(node: Node, channel: Channel, steps: Steps[T]) -> tuple[T, 
         messages += 1
 
 
-def _advance(channel: Channel, steps: Steps[T]) -> tuple[Tensor, list[T]]:
+def _advance[T](channel: Channel, steps: Steps[T]) -> tuple[Tensor, list[T]]:
     """Run the steps until they need a message.
 
     Return the outgoing bytes and, if the steps have ended, their result in a list.

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from math import inf
 from statistics import median
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import torch
 from pydantic import Field
@@ -36,7 +36,6 @@ from quorate.exchange.replica_votes import digest, same_bits
 from quorate.programs.redundancy.coded_exchange import as_message, require_plain, shape_placeholder
 from quorate.training.training import Training
 
-T = TypeVar("T")
 Probability = Annotated[float, Field(gt=0, le=1)]
 Compute = Callable[[Sequence[int]], Awaitable[list[Tensor] | None]]
 """Returns the gradients (d,) that this worker sends for some batches; None if it sends nothing."""
@@ -257,7 +256,7 @@ async def agree(
     return AgreedGradients([gradients[batch] for batch in every], faulty, computed)
 
 
-async def _gather_rows_by_batch(
+async def _gather_rows_by_batch[T](
     node: Node,
     assignment: BatchAssignment,
     positions: range,

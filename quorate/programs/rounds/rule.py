@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from math import inf
 from types import MappingProxyType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -21,8 +21,6 @@ from quorate.programs.rounds.messages import Call, Pace, Update
 from quorate.programs.rounds.method import Method
 from quorate.programs.rounds.weights import Effort, compute_weights
 from quorate.programs.scaling.measure import Measured
-
-_Number = TypeVar("_Number", int, float)
 
 _PATIENCE = 10.0  # seconds until slow workers are called, if a fixed `overlap` asks for a repeatable result
 _GRACE_STEPS = 1.5  # a worker of the same speed answers a call within a step
@@ -266,7 +264,7 @@ class RoundRule:
             pause = min([pause, *(each - now for each in deadlines if each > now)])
         return pause
 
-    def _find_credible(self, numbers: Iterable[_Number]) -> _Number:
+    def _find_credible[Number: (int, float)](self, numbers: Iterable[Number]) -> Number:
         """Return the highest step or time that a worker has reported who does not lie."""
         ordered = sorted(numbers, reverse=True)
         liars = self.count_liars()

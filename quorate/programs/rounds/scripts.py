@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 from pydantic import BaseModel
 
 from quorate.programs.rounds.messages import Cursor, Schedule
-
-_Number = TypeVar("_Number", int, float, int | float)
 
 _REMEMBERED = 1000  # checksums of generators, samplers and batches
 _LOYALTY = 1.1  # each change of the source may lose or repeat a call of a scheduler that counts epochs
@@ -85,7 +82,7 @@ class Scripts(BaseModel):
 def _combine(schedules: Sequence[Schedule], liars: int) -> Schedule:
     """Return the median of each number that more schedules have than may lie."""
 
-    def choose(values: Iterable[_Number]) -> _Number:
+    def choose[Number: (int, float, int | float)](values: Iterable[Number]) -> Number:
         return sorted(values)[liars]
 
     def choose_each(rows: Sequence[Sequence[float]]) -> tuple[float, ...]:

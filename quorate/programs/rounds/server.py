@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from math import inf
 from statistics import median_low
+from typing import Any
 
 from quorate.core.log import Problem
 from quorate.core.messages import Message
@@ -378,8 +379,9 @@ class Server:
         scripts = self.record.scripts
         repeated = [scripts.is_repeated("generator", each, hello.process) for each in hello.generators]
         self._shares.welcome(member)
+        state: dict[str, Any] = dict(self._describe_state()) | member.describe_own_state()
         welcome = Welcome(
-            **dict(self._describe_state()) | member.describe_own_state(),
+            **state,
             training=self.record.training,
             taken=dict(member.taken) if member.is_fresh or member.received is not None else None,
             same_generator=any(repeated),

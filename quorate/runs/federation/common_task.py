@@ -192,7 +192,8 @@ async def agree_as_server(
             count = Answer(state="count", task=task, why="; ".join(notes)[:2000])
             await run(where, short, identity, address, log=log_problem, answer=count)
             found: np.ndarray = load_file(where / "parameters.safetensors")["total"].astype(np.float64)
-            return found * wanted
+            found *= wanted
+            return found
 
     def noise(columns: Sequence[SharedColumn]) -> float:
         """Return the standard deviation of the noise in the summed counts of these columns."""

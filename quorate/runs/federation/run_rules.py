@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.core.errors import DataError
 from quorate.core.release_rules import RULES_OF_0_3, RULES_OF_0_9, ReleaseRules
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from quorate.tasks.columns import ByName
     from quorate.tasks.columns.kinds import Column
 
-T = TypeVar("T")
 RELOADING = "the run began with an earlier release; this client loads its data again by that release's rules"
 EMPTY_QUESTION = Question(own=(), compared=Compared(why="", ends=True))
 """A question that tells nothing about the data, and does not count as taking part."""
@@ -96,7 +95,7 @@ async def ask_for_other_rules(
     return None if rules == recipe.rules else rules
 
 
-async def follow_run_rules(
+async def follow_run_rules[T](
     take_part: Callable[[Recipe], Awaitable[T]],
     recipe: Recipe,
     identity: ClientIdentity,

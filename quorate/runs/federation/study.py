@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -27,8 +27,6 @@ from quorate.runs.validation import add_task_warnings, trains_folds
 from quorate.runs.validation.site_names import name_local_sites
 from quorate.statistics import Procedure
 from quorate.statistics.results import Study, read_study, write_study
-
-T = TypeVar("T")
 
 MAX_SIMULATED_CLIENTS = 50
 """The largest number of simulated clients for which the model is evaluated with confidence intervals."""
@@ -82,7 +80,7 @@ async def conduct_study(
         first_round=len(read_rounds(where)),
     )
 
-    async def attempt(what: str, procedure: Procedure[T]) -> T | None:
+    async def attempt[T](what: str, procedure: Procedure[T]) -> T | None:
         """Run a statistical procedure over the sites; if it fails, add a note and return None."""
         try:
             return await rounds.run_if_possible(procedure)

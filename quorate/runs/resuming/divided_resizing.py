@@ -61,7 +61,7 @@ def resize_divided(where: Path, recipe: Recipe, size: int, one_process: bool) ->
 
 def _with_stages(where: Path, recipe: Recipe, size: int) -> Recipe:
     """Return the recipe adapted to `size` workers by changing the number of pipeline stages."""
-    whole = tomllib.loads(recipe.to_toml()) | {"workers": size}
+    whole: dict[str, Any] = tomllib.loads(recipe.to_toml()) | {"workers": size}
     mesh = Mesh(**whole.get("mesh", {}))
     if mesh.within > 1:
         raise RunError(

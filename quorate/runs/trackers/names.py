@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from quorate.runs.trackers.follower import warn
-
-T = TypeVar("T")
 
 
 class Names:
@@ -23,7 +20,7 @@ class Names:
         self._library, self._repair = library, repair
         self._known: dict[str, str] = {}
 
-    def rename(self, values: Mapping[str, T]) -> dict[str, T]:
+    def rename[T](self, values: Mapping[str, T]) -> dict[str, T]:
         """Return the values keyed by names that the tracker accepts, and warn once about each replaced name."""
         for name in sorted(values.keys() - self._known.keys(), key=lambda each: (self._repair(each) != each, each)):
             accepted, number = self._repair(name), 1

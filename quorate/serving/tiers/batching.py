@@ -10,13 +10,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.network.background import start_thread
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class Busy(RunError):
@@ -40,14 +37,14 @@ class BatchSettings(NamedTuple):
     workers: int = 1
 
 
-class _Waiting(NamedTuple, Generic[T, R]):
+class _Waiting[T, R](NamedTuple):
     item: T
     size: int
     since: float
     future: Future[R]
 
 
-class Batcher(Generic[T, R]):
+class Batcher[T, R]:
     """Threads that compute requests in batches.
 
     Args:

@@ -466,7 +466,7 @@ class SiteGate(ExitGate):
         self._noise = []
         own = [costs.cost_of_charge(each, self._usage.samples_per_person) for each in noise]
         new = [Entry.from_cost(self._training, today(), each) for each in own if each.release.noise_multiplier > 0]
-        protection = (OWN_NOISE,) if new else ()
+        protection: tuple[str, ...] = (OWN_NOISE,) if new else ()
         if is_update and rules.trust_server_noise and costs.server_adds_noise(privacy):
             new.append(self._price_server_noise())
             protection = (*protection, SERVER_NOISE)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from scipy import special
@@ -20,7 +20,7 @@ from scipy import special
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats, Integers
 
-Scale: TypeAlias = Literal["identity", "log", "logit"]
+type Scale = Literal["identity", "log", "logit"]
 
 LEVEL = 0.975
 Z = float(special.ndtri(LEVEL))

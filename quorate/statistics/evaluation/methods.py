@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from scipy import special
 
@@ -12,7 +12,7 @@ from quorate.statistics.evaluation.histogram import TOLERANCE
 from quorate.statistics.inputs.predictions import Outcome
 from quorate.statistics.results import Estimate, Performance, Validation
 
-Design: TypeAlias = Literal["apparent", "held_out", "cross_validation", "leave_one_site_out", "external", "overlapping"]
+type Design = Literal["apparent", "held_out", "cross_validation", "leave_one_site_out", "external", "overlapping"]
 
 _NUMBERS = (
     "Intervals are from influence functions (delta method), on the log scale for RMSE, MAE and 1 - R2. The calibration"

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -23,8 +23,8 @@ from quorate.tasks.formula.matrix import Matrix, Part
 from quorate.tasks.formula.terms import COMPARISONS, Atom, is_plain, name_term
 from quorate.tasks.records import Floats, Records, Schema, Variable
 
-Family: TypeAlias = Literal["linear", "logistic", "poisson", "cox"]
-Ties: TypeAlias = Literal["efron", "breslow"]
+type Family = Literal["linear", "logistic", "poisson", "cox"]
+type Ties = Literal["efron", "breslow"]
 
 MAX_TERMS = 200
 """The largest number of terms; a site's answer grows with its square."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Protocol, TypeAlias
+from typing import Literal, NamedTuple, Protocol
 
 import numpy as np
 
@@ -11,7 +11,7 @@ from quorate.statistics import Arrays, Shapes, Site
 from quorate.tasks.people.identities import get_people
 from quorate.tasks.records import Floats, Integers, Records, Schema
 
-Outcome: TypeAlias = Literal["binary", "classes", "number", "count", "survival"]
+type Outcome = Literal["binary", "classes", "number", "count", "survival"]
 
 
 class Predictor(Protocol):

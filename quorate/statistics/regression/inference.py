@@ -113,7 +113,7 @@ def _is_overdispersed(design: Design, inference: Inference) -> bool:
 def _convert_units(problem: Problem) -> Floats:
     """Return the matrix (k, k) that turns the coefficients of standardised terms into those of the columns."""
     terms = [problem.design.terms[column] for column in problem.columns]
-    units = np.diag([1 / term.scale for term in terms])
+    units: Floats = np.diag([1 / term.scale for term in terms])
     if problem.design.family != "cox":
         units[0] -= [term.center / term.scale for term in terms]
     return units * problem.design.target_scale

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -24,8 +24,6 @@ from quorate.statistics.screening.plans import translate_verdicts
 from quorate.statistics.screening.remedies import LARGE, Remedies
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats
-
-T = TypeVar("T")
 
 MAX_NUMBERS = 4_000_000
 """The largest number of entries in a site's answer to sealed tests."""
@@ -47,7 +45,7 @@ class Screening:
     warnings: tuple[str, ...] = ()
     has_old_sites: bool = False
 
-    def run(self, procedure: Procedure[T]) -> Procedure[T]:
+    def run[T](self, procedure: Procedure[T]) -> Procedure[T]:
         """Run a procedure on the recoded rows."""
         if self.recoding is None:
             return (yield from procedure)

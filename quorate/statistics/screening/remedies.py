@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TypeAlias
 
 import numpy as np
 
@@ -21,7 +20,7 @@ from quorate.tasks.data_gate.column_settings import toml_key
 LARGE = 10
 """A category is large, and is never merged into another, if it has this multiple of `min_cell` people."""
 
-Cell: TypeAlias = tuple[int, int]
+type Cell = tuple[int, int]
 """A predictor, and one of its levels."""
 
 

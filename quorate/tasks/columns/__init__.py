@@ -10,7 +10,6 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
 
 import polars as pl
 from torch import Tensor
@@ -34,10 +33,7 @@ UNCOMPUTED = "(formula without a value)"
 _MOST_DAYS = 95_000_000  # from 1970; polars panics when it formats a date that is much further away
 
 
-T = TypeVar("T")
-
-
-class ByName(dict[str, T]):
+class ByName[T](dict[str, T]):
     """A dict of columns whose lookup ignores case, spaces and punctuation: `Age (years)` matches `age_years`."""
 
     def resolve_name(self, name: str) -> str:

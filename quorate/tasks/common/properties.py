@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.core import registry
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +49,7 @@ class TaskProperties:
     count_parameters: Callable[[Mapping[str, Any]], int] | None = None
     model_settings: Mapping[str, str] = field(default_factory=dict, hash=False)
 
-    def __call__(self, function: _Function) -> _Function:
+    def __call__[Function: Callable[..., Any]](self, function: Function) -> Function:
         """Attach the properties to a task's function, and return that function."""
         function.task_properties = self  # type: ignore[attr-defined]
         return function

@@ -5,15 +5,13 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError
 from quorate.tasks.data import Data
-
-_T = TypeVar("_T")
 
 
 def _list_tensors(part: object) -> list[Tensor]:
@@ -32,22 +30,22 @@ def find_gpu(part: object) -> torch.device | None:
     return next((each for each in devices if each.type not in ("cpu", "meta")), None)
 
 
-def copy_to_device(part: _T, device: torch.device | str) -> _T:
+def copy_to_device[T](part: T, device: torch.device | str) -> T:
     """Return a tensor, a module or a `partial` on a device, and anything else as it is; the original is unchanged."""
     if isinstance(part, Tensor):
-        return cast(_T, part.to(device))
+        return cast(T, part.to(device))
     if isinstance(part, nn.Module):
-        return cast(_T, copy.deepcopy(part).to(device))
+        return cast(T, copy.deepcopy(part).to(device))
     if not isinstance(part, partial) or not _list_tensors(part):
         return part
     arguments = [copy_to_device(each, device) for each in part.args]
     keywords = {name: copy_to_device(each, device) for name, each in part.keywords.items()}
     moved = partial(part.func, *arguments, **keywords)
     vars(moved).update(vars(part))
-    return cast(_T, moved)
+    return cast(T, moved)
 
 
-def copy_to_host(part: _T) -> _T:
+def copy_to_host[T](part: T) -> T:
     """Return a copy on the CPU of a loss or metric that is on a GPU; otherwise the object itself."""
     if find_gpu(part) is None:
         return part

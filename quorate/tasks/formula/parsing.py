@@ -10,7 +10,7 @@ import keyword
 import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any
 
 from quorate.core import extras
 from quorate.core.errors import RecipeError
@@ -24,7 +24,7 @@ MAX_ORDER = 3
 _PYTHON_SPELLINGS = {"^": "**", "include.lowest": "include_lowest"}
 _EXAMPLE = 'formula = "died ~ age + log(creatinine) + arm * sex"; names with spaces go in backticks'
 
-_Terms: TypeAlias = list[frozenset[int]]
+type _Terms = list[frozenset[int]]
 """The numbers of the atoms of each term; the empty set is the intercept."""
 
 

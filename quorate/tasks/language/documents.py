@@ -234,12 +234,12 @@ class _RecordFile:
         texts = rows.columns[column].values.cast(pl.String).fill_null("")
         owners = rows.columns[owner].values.cast(pl.String).fill_null("") if owner else [self._whose] * len(texts)
         found = f"read {{}} records as {Layout('text', (column,))}"
-        for number, (text, *others) in enumerate(
+        for number, (text, whose, origin) in enumerate(
             zip(texts, owners, _list_origins(rows.origins, len(texts)), strict=True)
         ):
             self._remarks.add(found if text.strip() else _EMPTY)
             if text.strip():
-                yield Document(text, others[0], others[1], f"`{self._name}`, text {number + 1}")
+                yield Document(text, whose, origin, f"`{self._name}`, text {number + 1}")
 
     def _read_record(self, record: Record) -> Iterator[Document]:
         """Detect a record's format, and yield its documents.

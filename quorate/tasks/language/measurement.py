@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,8 +18,6 @@ _COLUMNS = 256  # logits of each position that are compared
 _ROUNDING = 2e-4  # of logits in float32, relative to their spread
 _MOST_ROUNDING = 2e-2  # likewise, of a model that is measured to amplify rounding
 _MARGIN = 8  # of an error over the measured rounding
-
-_T = TypeVar("_T")
 
 
 def call_plain(model: Any, tokens: Tensor, **more: Any) -> Any:
@@ -76,7 +74,7 @@ def _measure_rounding(model: Any, tokens: Tensor) -> float:
         return find_error(sample_logits(call_plain(model, tokens).logits[0]), expected)
 
 
-def measure(model: Any, function: Callable[[], _T]) -> _T:
+def measure[T](model: Any, function: Callable[[], T]) -> T:
     """Call `function` with the model in evaluation mode and without gradients.
 
     The modes and the random state are restored afterwards.
@@ -84,7 +82,7 @@ def measure(model: Any, function: Callable[[], _T]) -> _T:
     It runs in its own thread, which the caller's autocast, inference mode and FLOP counters don't affect.
     """
 
-    def run() -> _T:
+    def run() -> T:
         """Call `function` in evaluation mode, without gradients, and with a temporary fixed seed."""
         with _evaluation_mode(model), torch.no_grad(), seed_temporarily(0, next(model.parameters()).device):
             return function()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Literal, TypeVar
+from typing import Literal
 
 import numpy as np
 import torch
@@ -24,10 +24,11 @@ from quorate.tasks import Data, Task
 from quorate.tasks.data.samples import subset
 
 Partition = Callable[[Data, int, Rand], list[Tensor]]
-_Function = TypeVar("_Function", bound=Callable[..., list[Tensor]])
 
 
-def divides(how: Literal["at_random", "unevenly", "by_owner"]) -> Callable[[_Function], _Function]:
+def divides[Function: Callable[..., list[Tensor]]](
+    how: Literal["at_random", "unevenly", "by_owner"],
+) -> Callable[[Function], Function]:
     """Return a decorator that declares how a partition divides the data.
 
     Args:
@@ -35,7 +36,7 @@ def divides(how: Literal["at_random", "unevenly", "by_owner"]) -> Callable[[_Fun
             other rule for rows. With both, a table's groups stay together. "by_owner": each key goes to one worker.
     """
 
-    def declare(partition: _Function) -> _Function:
+    def declare(partition: Function) -> Function:
         """Store the declaration in the partition's `divides` attribute."""
         partition.divides = how  # type: ignore[attr-defined]
         return partition

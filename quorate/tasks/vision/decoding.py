@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
@@ -19,7 +19,6 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 from quorate.core import limits
 from quorate.core.errors import DataError, QuorateError
 
-T = TypeVar("T")
 UNSUPPORTED = "unsupported"
 """The reason given for leaving out a TIFF file that Pillow can't decode at its bit depth."""
 _LARGE = 1 << 24  # pixels, above which images are decoded one at a time
@@ -46,7 +45,7 @@ class DeepImage(NamedTuple):
     opacity: np.ndarray | None = None
 
 
-def read_with(path: Path, read: Callable[[Path, Image.Image], T], draft: tuple[str, int] | None = None) -> T | str:
+def read_with[T](path: Path, read: Callable[[Path, Image.Image], T], draft: tuple[str, int] | None = None) -> T | str:
     """Open an image and return `read(path, image)`; if it can't be read, return the reason, such as "damaged".
 
     Args:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict
 from torch import Tensor, nn
@@ -31,7 +31,6 @@ _NONE = "none"
 _KIND = "type"
 _SOURCES = "sources"
 _Facts = dict[str, dict[str, str]]
-_Value = TypeVar("_Value")
 
 
 class Architecture(BaseModel):
@@ -109,7 +108,7 @@ def name_some(names: Sequence[str]) -> str:
     return _list_some([f"`{escape_line(each[:60])}`" for each in names])
 
 
-def _limit(facts: Mapping[str, _Value]) -> dict[str, _Value]:
+def _limit[Value](facts: Mapping[str, Value]) -> dict[str, Value]:
     """Return the first facts, as many as a message has room for."""
     kept = {}
     size = 0

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import nan
-from typing import ClassVar, Literal, Protocol, TypeAlias, runtime_checkable
+from typing import ClassVar, Literal, Protocol, runtime_checkable
 
 from quorate.core.trees import Tree, leaf
 
@@ -75,7 +75,7 @@ class StatefulPeriod(Protocol):
         """Return the values of the state that the run records."""
 
 
-Period: TypeAlias = Rule | StatefulPeriod
+type Period = Rule | StatefulPeriod
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from torch import Tensor
 
@@ -20,9 +20,6 @@ from quorate.engines.grpc.relay.endpoint import Endpoint
 from quorate.engines.processes.coroutines import OrderedCompletion, Work
 from quorate.engines.simulator.collectives import chunk_length
 
-S = TypeVar("S")
-T = TypeVar("T")
-
 _GATHER, _REDUCE, _BROADCAST = (1 << 20) + 1, (1 << 20) + 2, (1 << 20) + 3  # tags of collectives
 
 
@@ -31,7 +28,7 @@ class Worker(Node, Protocol):
 
     endpoint: Endpoint
 
-    def pending(self, what: str, future: Future[T]) -> Work[T]:
+    def pending[T](self, what: str, future: Future[T]) -> Work[T]:
         """Wrap an endpoint's future as `Work` that the program can await; `what` names the call in errors."""
 
 
@@ -79,7 +76,7 @@ class RelayCommunication:
             f"recv from {who} (tag {tag})", received, lambda got: (self._members.index(got[0]), got[1])
         )
 
-    def _make_work(self, what: str, future: Future[S], result: Callable[[S], T]) -> Work[T]:
+    def _make_work[S, T](self, what: str, future: Future[S], result: Callable[[S], T]) -> Work[T]:
         """Wrap an endpoint's future as `Work` whose value is mapped by `result`, renumbering any `Departed` error."""
         work = self._worker.pending(what, future)
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import members, tag_offset
@@ -26,8 +26,6 @@ from quorate.engines.grpc.relay.shared_state import broadcast_shared_state
 from quorate.engines.processes.coroutines import Work, drive
 from quorate.engines.processes.real_rank import RealRank
 from quorate.engines.trace import Trace
-
-T = TypeVar("T")
 
 _CHECK_SECONDS = 1.0  # of waiting, after which a rank looks at its background coroutines
 
@@ -64,7 +62,7 @@ class RelayNode(RealRank, RelayCommunication):
             self._groups[chosen] = RelayGroupNode(self, chosen, tag_offset(chosen, self._groups))
         return self._groups[chosen]
 
-    def pending(self, what: str, future: Future[T]) -> Work[T]:
+    def pending[T](self, what: str, future: Future[T]) -> Work[T]:
         """Wrap a future as `Work` whose wait raises on a timeout or if a background coroutine fails."""
 
         def block() -> None:
@@ -108,7 +106,7 @@ class RelayNode(RealRank, RelayCommunication):
             self._fingerprints.add(step, shared)
         super().commit(step, loss, shared, own, metrics)
 
-    def run(self, program: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, program: Coroutine[Any, Any, T]) -> T:
         """Run this rank's program to completion.
 
         Raises:
@@ -124,7 +122,7 @@ class RelayNode(RealRank, RelayCommunication):
         return result
 
 
-def in_thread(function: Callable[[], T]) -> Future[T]:
+def in_thread[T](function: Callable[[], T]) -> Future[T]:
     """Run a function in a thread of its own, with one torch thread; the process does not wait for it at its end."""
     result: Future[T] = Future()
 

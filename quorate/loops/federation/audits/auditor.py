@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 from safetensors.torch import load
@@ -66,14 +65,13 @@ from quorate.runs.federation.auditor import AuditedClient
 
 _OF_MACHINE = (OSError, MemoryError, torch.OutOfMemoryError)  # errors that say nothing about a worker
 _ROUNDING = 1e-6  # of a length, whose sum may have another order here
-_T = TypeVar("_T")
 
 
 class _Forged(Exception):
     """Its text is for the auditor's log, and not for the server."""
 
 
-def _select(tensors: Mapping[str, _T], prefix: str) -> dict[str, _T]:
+def _select[T](tensors: Mapping[str, T], prefix: str) -> dict[str, T]:
     return {name.removeprefix(prefix): each for name, each in tensors.items() if name.startswith(prefix)}
 
 

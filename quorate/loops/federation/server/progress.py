@@ -198,7 +198,7 @@ class Progress:
 
     def _write(self) -> None:
         self._written = time.monotonic()
-        line = self._position | {
+        line: dict[str, Any] = self._position | {
             "clock_seconds": self._seconds if self._has_new_rounds else self.seconds,
             "worker_steps": dict(self._steps),
             "bytes_up": self._earlier_traffic[0] + self._traffic.up,

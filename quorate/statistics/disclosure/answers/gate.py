@@ -8,15 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from quorate.statistics import Arrays, Contribution, Site
 from quorate.statistics.disclosure.answers.support import Support
 
-T = TypeVar("T")
 
-
-class View(Protocol[T]):
+class View[T](Protocol):
     """A way to read a site's rows."""
 
     def read(self, site: Site, arguments: Arrays) -> T:
@@ -53,7 +51,7 @@ def drop_own(answer: Contribution) -> Contribution:
     return sums
 
 
-class GatedStatistic(Generic[T]):
+class GatedStatistic[T]:
     """The base of a `Statistic` that may leave a site with rules. A subclass defines `_view` and `_summarize`."""
 
     @property

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -11,8 +11,6 @@ from quorate.statistics import Arrays, Site
 from quorate.statistics.disclosure.answers.support import Support, count_left_out
 from quorate.tasks.people.counting import count_people
 from quorate.tasks.records import Floats, Integers
-
-S = TypeVar("S", bound=Site)
 
 
 class Exclusions(NamedTuple):
@@ -44,7 +42,7 @@ class ExclusionsView:
         return [facts.person[facts.removed_by == index] for index in range(self.criteria)]
 
 
-def round_left_out(site: S) -> S:
+def round_left_out[S: Site](site: S) -> S:
     """Return a site with the numbers of unselected rows, and of rows without an outcome, that it may report."""
     if not site.disclosure.has_rules:
         return site

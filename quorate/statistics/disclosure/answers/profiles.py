@@ -91,7 +91,7 @@ class Profiler:
         counts = count_people_by_cell(people, cells, size)
         self.support += counts[counts >= self._size].tolist()
         rows = np.bincount(cells, minlength=size) // self._sizes[0] * (counts >= self._size)
-        return np.where(rows > 0, (rows / max(rows.sum(), 1)).round(1).clip(0.01), 0.0)
+        return np.where(rows > 0, (rows / max(int(rows.sum()), 1)).round(1).clip(0.01), 0.0)
 
     def estimate_share(self, is_member: Mask, people: Integers) -> float:
         """Return the share of some rows (n,); see `estimate_shares`."""

@@ -23,7 +23,7 @@ from quorate.statistics.disclosure.screening.isolation import (
     find_isolating_variables,
     has_isolating_terms,
 )
-from quorate.statistics.disclosure.screening.scope import _CELL_STEPS, _PAIR_STEPS, CELLS, AnySite, Scope, Tests
+from quorate.statistics.disclosure.screening.scope import _CELL_STEPS, _PAIR_STEPS, CELLS, Scope, Tests
 from quorate.statistics.inputs.design import Design
 from quorate.statistics.inputs.models import Models
 from quorate.statistics.inputs.recoding import RecodedSite
@@ -115,7 +115,7 @@ class PlanScope(Scope):
             raise RecipeError(problem, suggestion(name, categories))
         return predictor, categories.index(name)
 
-    def select_subgroup(self, site: AnySite) -> AnySite:
+    def select_subgroup[AnySite: Site](self, site: AnySite) -> AnySite:
         if not self.has_subgroup:
             return site
         sides = self._mark_sides([self._division], site.train)

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeAlias
 
 import numpy as np
 
 from quorate.tasks.formula.terms import Atom, Expression, Spline, split_product, step_down
 
-Term: TypeAlias = tuple[Atom, ...]
+type Term = tuple[Atom, ...]
 
 _INVERSES: dict[str, Callable[[float], float]] = {
     "log": np.exp,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -27,8 +27,6 @@ TAIL_POINTS = 80
 
 _CELL_STEPS = 10  # up to this `min_cell`, tests are exact; above it, they are stricter
 _PAIR_STEPS = 3
-
-AnySite = TypeVar("AnySite", bound=Site)
 
 
 class Tests(NamedTuple):
@@ -112,7 +110,7 @@ class Scope:
         """Whether the model is fitted to a part of the screened rows; see `plan_tests`."""
         return False
 
-    def select_subgroup(self, site: AnySite) -> AnySite:
+    def select_subgroup[AnySite: Site](self, site: AnySite) -> AnySite:
         """Return the site with the rows to which the model is fitted."""
         return site
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 
@@ -28,7 +28,7 @@ PREFIX = "screened."
 
 _USED_RECODING = "study recoding"  # an entry of the run's vault
 
-Part: TypeAlias = Literal["model", "counts", "curves"]
+type Part = Literal["model", "counts", "curves"]
 
 
 def add_screening(scope: Scope, of_model: Sequence[Statistic], of_cohort: Sequence[Statistic]) -> list[Statistic]:
