@@ -66,10 +66,10 @@ def train_plainly(task_file):
 @pytest.mark.promise
 @pytest.mark.processes
 @pytest.mark.parametrize("copied", [pytest.param("commands", marks=pytest.mark.engine_run), "none"])
-@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize(
+    "engine", [pytest.param(each, marks=pytest.mark.torchft if each == "elastic" else ()) for each in ENGINES]
+)
 def test_a_run_ends_with_the_parameters_of_a_plain_loop(engine, copied, tmp_path):
-    if engine == "elastic":
-        pytest.importorskip("torchft")
     program, *flags = ENGINES[engine]
     (tmp_path / "task.py").write_text(TASK)
     (tmp_path / "recipe.toml").write_text(RECIPE + program)

@@ -3,6 +3,7 @@
 `--tier quick` selects what `make test` runs: tests that take a fraction of a second, and those marked `engine_run`.
 `--tier rest` selects those marked `integration`, `processes` or `promise`, and one of seven parts of those marked
 `slow`. The commit chooses that part, unless `--part` names it. `--tier release` selects all slow tests, or one part.
+Tests marked `torchft` are in no tier, since they need another Python; `make test-elastic` runs them.
 """
 
 from __future__ import annotations
@@ -69,6 +70,8 @@ def find_tier(markers: Collection[str]) -> str:
 
 
 def _is_selected(item: pytest.Item, tier: str, part: int | None) -> bool:
+    if item.get_closest_marker("torchft"):
+        return False
     own = find_tier({marker.name for marker in item.iter_markers()})
     if own == "release" and tier != "quick":
         return part in (None, find_part(item.nodeid))
@@ -80,6 +83,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         selected = {item for item in items if _is_selected(item, tier, config.getoption("part"))}
         config.hook.pytest_deselected(items=[item for item in items if item not in selected])
         items[:] = [item for item in items if item in selected]
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("torchft"):
+        pytest.importorskip("torchft", reason="needs torchft, and so Python 3.13: `make test-elastic`")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -19,7 +19,7 @@ from quorate.runs.recipe.recipe import load
 SAMPLES = Path(__file__).parent / "asynchronous"
 RELEASES = ("v0_1", "v0_2", "v0_3")
 HASHES = {release: json.loads((SAMPLES / release / "expected.json").read_text()) for release in RELEASES}
-REAL = ("processes", "elastic")
+REAL = {"processes": [pytest.mark.processes], "elastic": [pytest.mark.processes, pytest.mark.torchft]}
 SIMULATED = [name for name in HASHES["v0_3"] if name not in REAL]
 
 pytestmark = pytest.mark.usefixtures("samples")
@@ -33,7 +33,7 @@ def resume(release: str, name: str) -> str:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.parametrize("name", [*SIMULATED, *(pytest.param(each, marks=pytest.mark.processes) for each in REAL)])
+@pytest.mark.parametrize("name", [*SIMULATED, *(pytest.param(each, marks=REAL[each]) for each in REAL)])
 def test_a_killed_run_ends_with_the_parameters_of_its_release(release, name):
     folder = Path(release, name)
     stored = (folder / "recipe.toml").read_text()

@@ -90,7 +90,7 @@ def test_an_interrupted_run_charges_its_clients_on_the_ledger_of_before():
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", ["processes", "elastic"])
+@pytest.mark.parametrize("name", ["processes", pytest.param("elastic", marks=pytest.mark.torchft)])
 def test_interrupted_processes_are_resumed(name):
     assert run.resume(Path(name))["parameters_sha256"] == HASHES[name]
 

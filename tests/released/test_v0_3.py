@@ -45,7 +45,12 @@ def read_wall_times(folder):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "name", ["simulator", *(pytest.param(name, marks=pytest.mark.processes) for name in ("processes", "elastic"))]
+    "name",
+    [
+        "simulator",
+        pytest.param("processes", marks=pytest.mark.processes),
+        pytest.param("elastic", marks=[pytest.mark.processes, pytest.mark.torchft]),
+    ],
 )
 def test_a_killed_run_is_resumed_from_its_checkpoint_to_the_bits_of_0_3(name):
     assert run_folder.read(Path(name))["status"] == "running"

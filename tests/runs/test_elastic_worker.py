@@ -24,8 +24,8 @@ def test_an_unsupported_recipe_is_refused_before_workers_start(tmp_path, changes
         require_elastic(load(write_recipe(tmp_path, changes)), 4)
 
 
+@pytest.mark.torchft
 def test_an_invalid_description_of_the_run_is_refused():
-    pytest.importorskip("torchft")
     coordinator = pytest.importorskip("quorate.engines.elastic.membership").Coordinator("127.0.0.1", 1)
     try:
         coordinator.store.set("run", '{"folder": 3}')

@@ -106,10 +106,10 @@ def assert_resumes(recipe, run, writers=2):
     [
         ("local_sgd", "0 parent SIGTERM", []),
         ("gossip", "1 group SIGTERM", []),
-        ("first_run", "0 parent SIGTERM", ["--elastic"]),
+        pytest.param("first_run", "0 parent SIGTERM", ["--elastic"], marks=pytest.mark.torchft),
         pytest.param("first_run", "1 group SIGINT", [], marks=pytest.mark.slow),
         pytest.param("parameter_server", "0 self SIGHUP", [], marks=pytest.mark.slow),
-        pytest.param("first_run", "1 group SIGTERM", ["--elastic"], marks=pytest.mark.slow),
+        pytest.param("first_run", "1 group SIGTERM", ["--elastic"], marks=[pytest.mark.slow, pytest.mark.torchft]),
     ],
 )
 def test_real_workers_stop_with_a_checkpoint(ready, sent, options, tmp_path):

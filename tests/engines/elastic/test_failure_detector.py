@@ -209,8 +209,8 @@ def test_a_newcomer_interrupts_the_members_only_when_it_can_join():
 
 
 @pytest.mark.integration
+@pytest.mark.torchft
 def test_the_others_continue_without_a_member_whose_call_does_not_end_when_aborted():
-    pytest.importorskip("torchft")
     coordinator = Coordinator("127.0.0.1", minimum=1)
     stuck, other = (Membership(coordinator.address) for _ in range(2))
     detector = FailureDetector(stuck.detector_store, stuck.name, stuck.mark_observed)

@@ -11,7 +11,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.engines.elastic.membership import FAILURE_TIMEOUT, LEASE, Coordinator, Epoch, Membership, QuorumLost
 from quorate.engines.elastic.store_client import Unreachable, connect
 
-pytest.importorskip("torchft")
+pytestmark = pytest.mark.torchft
 
 
 @pytest.fixture

@@ -28,8 +28,7 @@ from quorate.runs import elastic_coordinator, run_folder
 from tests.commands import kill, output_of, result, started, until
 from tests.engines.elastic import tally
 
-pytest.importorskip("torchft")
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.torchft]
 SLOW = {"SECONDS_PER_LOSS": 0.05, "OMP_NUM_THREADS": 1}
 # With `FAST`: a run must last until a new worker has imported PyTorch and joined, however busy this machine is.
 SLOWER = SLOW | {"SECONDS_PER_LOSS": 0.3}

@@ -51,6 +51,6 @@ def require_pooled_result(result, parts):
         assert abs(result[name] - value) <= min(0.005, error + 1e-9), (name, result[name], value, error)
     assert result["matrix"] == confusion_matrix(labels, probabilities > 0.5).tolist()
     assert result["accuracy"] == pytest.approx(float((labels == (probabilities > 0.5)).double().mean()))
-    observed, predicted = calibration_curve(labels, probabilities, n_bins=4)
+    observed, predicted = calibration_curve(labels, probabilities, n_bins=4, strategy="uniform")
     assert result["observed"] == pytest.approx(observed.tolist())
     assert result["predicted"] == pytest.approx(predicted.tolist(), abs=1e-6)

@@ -16,6 +16,7 @@ import numpy as np
 
 from quorate.core.errors import RecipeError, suggestion
 from quorate.privacy.threshold_tests import Counts
+from quorate.statistics import Site
 from quorate.statistics.disclosure.answers.cells import mark_cells, mark_numbers
 from quorate.statistics.disclosure.screening.counting import count_for_tests
 from quorate.statistics.disclosure.screening.isolation import (
