@@ -70,6 +70,16 @@ def collect_garbage_rarely() -> None:
     gc.set_threshold(20_000, 10, 50)
 
 
+def renew_thread_pool() -> None:
+    """Let a forked process build torch's thread pool anew, before it has further threads.
+
+    Otherwise the threads of autograd race for that when they start, and one may abort with "Invalid thread pool". A
+    CUDA build without a GPU starts eight of them once it has made fake tensors, as FSDP2 does.
+    """
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.set_num_threads(torch.get_num_threads())
+
+
 def install() -> None:
     """Have `subprocess` and `multiprocessing` start copies."""
     subprocess.Popen._execute_child = _begin_copy  # type: ignore[attr-defined]
@@ -204,6 +214,7 @@ def _become(command: Command, files: Mapping[int, int]) -> NoReturn:
         os.setsid()
     _arrange(files)
     own = _own_server()
+    renew_thread_pool()
     _copied, _server = "all", lambda: own
     install()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):

@@ -54,6 +54,7 @@ def full_syncs(monkeypatch):
         *((os, each) for each in ("open", "stat", "listdir", "readlink")),
     ):
         monkeypatch.setattr(module, name, without_linux_files(getattr(module, name)))
+    monkeypatch.setattr(os, "process_cpu_count", os.cpu_count)  # as `os` defines it without `sched_getaffinity`
     monkeypatch.setattr(os, "fork", lambda: pytest.fail("forking is not safe on macOS"))
     monkeypatch.setattr(ctypes, "CDLL", load_library)
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", _FULL_SYNC, raising=False)

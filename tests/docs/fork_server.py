@@ -14,11 +14,12 @@ import select
 import signal
 import socket
 import sys
+import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from tests.copies import collect_garbage_rarely, end, run_python, status_of
+from tests.copies import collect_garbage_rarely, end, renew_thread_pool, run_python, status_of
 from tests.docs.loopback import connect_loopback
 from tests.docs.shorter import shorten_recipes
 
@@ -77,19 +78,23 @@ def _supervise(connection: socket.socket) -> NoReturn:
     for file in files:
         os.close(file)
     connection.sendall(b"%d\n" % child)
-    ended = os.pidfd_open(child)
-    if ended in select.select([connection, ended], [], [])[0]:
-        status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-        with suppress(OSError):
-            connection.sendall(b"%d\n" % status)
-        select.select([connection], [], [])
+    threading.Thread(target=_report_end, args=(child, connection), daemon=True).start()
+    select.select([connection], [], [])
     with suppress(ProcessLookupError):
         os.killpg(child, signal.SIGKILL)
     os._exit(0)
 
 
+def _report_end(child: int, connection: socket.socket) -> None:
+    """Send a command's exit status when it has ended."""
+    status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    with suppress(OSError):
+        connection.sendall(b"%d\n" % status)
+
+
 def _run(words: list[str], folder: str, env: dict[str, str]) -> None:
     """Be a command, in this process if it is one of Python."""
+    renew_thread_pool()
     os.chdir(folder)
     os.environ.clear()
     os.environ.update({name: value for name, value in env.items() if name != "QUORATE_LAUNCHER"})  # not the parent

@@ -128,6 +128,7 @@ def run_cases(namespace: dict[str, Any], ignored: str | None = None) -> None:
 def _run_rank(
     cases: dict[str, Callable[[Path], None]], folder: Path, rank: int, size: int, port: int, ignored: str | None
 ) -> None:
+    copies.renew_thread_pool()
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size))
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), TORCHELASTIC_RUN_ID="cases")
     warnings.simplefilter("ignore")

@@ -168,8 +168,8 @@ class CalibrationCurve(NamedTuple):
 class Calibration(Predictions):
     """The calibration of all parties' held-out rows. `pool_metrics` returns its expected error, and sets `curve`.
 
-    The curve is that of `sklearn.calibration.calibration_curve`, with the empty bins. The error is the mean distance
-    between a bin's mean probability and its share of positives, weighted by its rows.
+    The curve is that of scikit-learn's `calibration_curve` with uniform bins, also empty ones. The error is the mean
+    distance between a bin's mean probability and its share of positives, weighted by its rows.
 
     Args:
         labels: 1 for each positive row, and 0 for each negative one.

@@ -22,6 +22,7 @@ from quorate.core.jsonl import read_lines
 from quorate.loops.federation import wire
 from quorate.network.identity import provisioning
 from tests.commands import until
+from tests.copies import renew_thread_pool
 
 _OF_TORCHRUN = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RUN_ID")
 
@@ -49,6 +50,7 @@ class Machine:
         self.pid = self._process.pid
 
     def _run(self, function, args, kwargs):
+        renew_thread_pool()
         os.chdir(self.folder)
         for name in _OF_TORCHRUN:
             os.environ.pop(name, None)

@@ -7,6 +7,7 @@ import pytest
 
 from quorate.analyses.advice.costs import forecast_step_costs
 from quorate.analyses.advice.strategies import list_strategies
+from quorate.programs.scaling import constants
 from quorate.runs.forecast import forecast
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import resume, simulate
@@ -95,7 +96,8 @@ def recipe_with_clock(tmp_path, length="steps = 60"):
 
 
 @pytest.mark.slow
-def test_a_run_with_a_clock_streams_as_check_says_resumes_and_tells_its_gain(tmp_path):
+def test_a_run_with_a_clock_streams_as_check_says_resumes_and_tells_its_gain(tmp_path, monkeypatch):
+    monkeypatch.setattr(constants, "FITTED", constants.Constants(caution=1))  # or so short a run would skip no step
     found = recipe_with_clock(tmp_path)
     where = tmp_path / "run"
     (told,) = [text for label, text in summary(found) if label == "choice"]
