@@ -147,7 +147,7 @@ def reduced(image: bytes) -> bytes:
         raise Problem("the picture is empty")
     cut = whole.crop((0, max(box[1] - MARGIN, 0), whole.width, min(box[3] + MARGIN, whole.height)))
     written = io.BytesIO()
-    cut.quantize(COLOURS, dither=Image.Dither.NONE).save(written, "PNG", optimize=True)
+    cut.quantize(COLOURS, Image.Quantize.MEDIANCUT, dither=Image.Dither.NONE).save(written, "PNG", optimize=True)
     return written.getvalue()
 
 

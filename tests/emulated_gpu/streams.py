@@ -98,6 +98,8 @@ def wait_until(end: float, name: str) -> None:
 class Stream:
     """A queue of work, which is done in order."""
 
+    stream_id = device_index = device_type = 0  # FSDP2 passes these to an operator that does nothing for CUDA
+
     def __init__(self, device: Any = None, *_: Any, **__: Any) -> None:
         self.end = 0.0
         """When all work so far is done."""
