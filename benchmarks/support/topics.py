@@ -52,8 +52,8 @@ TOPICS = (
     Topic(
         "Slow links",
         "slow-links.md",
-        "With `split_work`, ordinary scripts end two to three times sooner on eight machines with slow links, and"
-        " some of their models are up to a few percent worse. Scripts that accumulate reach one machine's quality"
+        "With `split_work`, ordinary scripts end two to two and a half times sooner on eight machines with slow links,"
+        " and few of their models are worse. Scripts that accumulate reach one machine's quality"
         " three to seven times sooner at 32 bits or more. On the slowest links, a short run is faster on one"
         " machine. On loopback, uncompressed training is about as fast as DDP, and fixed codecs are slower.",
         (
