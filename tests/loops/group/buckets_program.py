@@ -269,7 +269,7 @@ def check_streaming_does_not_wait_for_constant_buffers():
 
 
 def check_overwritten_weights_are_reported():
-    model = torch.jit.trace(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)), torch.eye(2), check_trace=False)
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with quorate.distributed(model, optimizer, "diloco", period=4):
         optimizer.step()
