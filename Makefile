@@ -1,4 +1,5 @@
 # Needs Linux, Python 3.14, and nothing else: each target installs what it uses. `make demo` is the first command.
+# The tests of elastic runs and of the lowest versions also need Python 3.13.
 
 # Not 3.15, for which CleverCSV, TenSEAL, Ray and ONNX Runtime have no wheels yet.
 PYTHON ?= python$(shell cat .python-version)

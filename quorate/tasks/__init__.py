@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from quorate.tasks.models.identity import BaseIdentity
     from quorate.tasks.records import TaskRecords
 
-type AnyData = "Data | Dataset[Any] | Sized | Iterable[Any]"
+type AnyData = Data | Dataset[Any] | Sized | Iterable[Any]
 """Data in any form that a task converts: (x, y), a data set, a DataLoader, or a mapping of columns."""
 
 RECORDED = frozenset(["step", "clock_seconds", "wall_seconds", "bytes", "train_loss", "test_loss", "ranks"])

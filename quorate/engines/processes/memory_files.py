@@ -21,12 +21,6 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _last_error() -> OSError:
-    """Return an `OSError` for the errno of the last ctypes call."""
-    number = ctypes.get_errno()
-    return OSError(number, os.strerror(number))
-
-
 def create_file() -> int:
     """Return the descriptor of a new, empty file in memory.
 
@@ -39,7 +33,8 @@ def create_file() -> int:
         raise OSError(errno.ENOSYS, "neither Python nor the C library has `memfd_create`")
     file = int(_libc().memfd_create(b"quorate", _MFD_CLOEXEC))
     if file < 0:
-        raise _last_error()
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
     return file
 
 
