@@ -52,6 +52,8 @@ WORKLOADS = (
     *("prose", "codes", "photos", "noise", "letters", "intents", "cautious"),
     *("halves", "words", "verses", "adapters"),
 )
+HELD_OUT = ("spelling", "denoiser", "ranking", "flow")
+"""Workloads of the panel that had no part in the design of the code; here, they accumulate eight micro-batches."""
 _DEEP, _DEEP_GOAL = "halves", 6.5  # at 32 bits
 _LEAST_SECONDS = {"halves": 6.4, "words": 3.2, "adapters": 3.2}  # of a step; with less, the two cores would limit it
 _PRELOADED = {
@@ -335,7 +337,7 @@ def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="a tenth of one workload, one seed, and no rivals")
     parser.add_argument("--case", nargs="+", choices=[*CASES, "quality", "rates"], default=list(CASES)[:5])
-    parser.add_argument("--workload", nargs="+", choices=WORKLOADS, default=WORKLOADS)
+    parser.add_argument("--workload", nargs="+", choices=WORKLOADS + HELD_OUT, default=WORKLOADS)
     parser.add_argument("--rate", nargs="+", type=float, default=[1.0, 0.1], help="factors of the learning rate")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--bits", nargs="+", type=int, choices=BITS, default=[2], help="those of the case `quality`")

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.support import accumulating_workloads
+from benchmarks.support import accumulating_workloads, panel_workloads
 from benchmarks.support.accumulating_script import Script
 from benchmarks.support.ordinary_runs import Job, Result, Runs
 from quorate.exchange.coded.in_one_process import CodedMean
@@ -60,7 +60,7 @@ class AccumulatingRuns(Runs):
         load_kernels()
 
     def find_workload(self, name: str) -> Any:
-        return getattr(accumulating_workloads, name.title())
+        return getattr(accumulating_workloads, name.title(), None) or getattr(panel_workloads, name.title())
 
     def forget(self, ways: Collection[str]) -> None:
         """Drop the stored results of some ways, so that their jobs run again."""

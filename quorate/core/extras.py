@@ -38,7 +38,6 @@ EXTRAS = {
     "transformers": "pretrained",
     "triton": "triton",
     "wandb": "wandb",
-    "zstandard": "he",
 }
 """The extra for each package, by the name under which it is imported."""
 

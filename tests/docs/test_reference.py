@@ -20,7 +20,7 @@ from quorate.core.errors import QuorateWarning
 ROOT = Path(__file__).parents[2]
 REFERENCE = ROOT / "docs" / "reference"
 OPTIONAL = ("dp_accounting", "flwr", "grpc", "onnx", "onnxscript", "openfhe", "tensorboard", "torchft", "triton")
-OPTIONAL += ("tenseal", "zstandard")
+OPTIONAL += ("tenseal",)
 """Packages without which the pages are the same."""
 
 

@@ -26,7 +26,7 @@ print(run.simulate(resolve(tables, "plain", Path()), 3, Path(sys.argv[1]))["step
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("protocol", "missing"), [("", ["grpc", "cryptography", "tenseal", "zstandard"]), ("encrypted_proofs", ["grpc"])]
+    ("protocol", "missing"), [("", ["grpc", "cryptography", "tenseal"]), ("encrypted_proofs", ["grpc"])]
 )
 def test_a_federation_is_simulated_without_the_packages_of_real_ones(tmp_path, protocol, missing):
     command = [sys.executable, "-c", SCRIPT, str(tmp_path / "run"), protocol, *missing]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from math import ceil
 from typing import NamedTuple
 
@@ -16,16 +16,25 @@ from quorate.core.torch_internals import copy_each
 from quorate.exchange.coded.compiled import limit_threads, load_for
 from quorate.exchange.coded.matrices import Matrix, Parts, count_entries
 from quorate.exchange.coded.messages import Format, Records, Section, count_bytes
-from quorate.exchange.coded.rounding import Code, Exact, Normal, Uniform, rotate
+from quorate.exchange.coded.rounding import Code, Exact, Uniform
 
 EXACT = 32
 LEAST_BITS = 2
-"""With one bit, the bulk arrives about a step late, which costs up to a fifth of the progress at a tuned rate."""
 BITS = (LEAST_BITS, 4, 8, EXACT)
-"""The possible bits for each entry of the bulk. The main axes and vectors add about half a bit for each weight."""
+"""The possible settings. With 2 and 4, the length of a message depends on the gradients, and is usually below that."""
 
-_BULK, _STRIPS, _PLAIN, _NUMBERS = range(4)  # the sections, in the order of `Parts`
-_WARM_UP, _WARM_UP_BITS = 6, 4  # the steps in which the axes are still unknown, and their least bits
+_NUMBERS, _PLAIN, _MATRICES = range(3)  # the sections
+
+
+class _Fineness(NamedTuple):
+    """The least scale of a matrix over the root mean square of its bulk, and the bits that an entry then usually has."""
+
+    scale: float
+    bits: float
+
+
+_FINENESS = {LEAST_BITS: _Fineness(1.6, 1.4), 4: _Fineness(0.4, 3.5)}
+_WARM_UP, _WARM_UP_BITS = 6, 4  # the steps in which the axes are still unknown, and their bits
 _COMPARED_EVERY = 16  # steps
 _CHECKSUMS = 61  # their number; the mean of their squares must be precise in float32
 _LEAST_VARIANCE = 0.002  # of unequal checksums, with up to 400 workers
@@ -70,14 +79,12 @@ def has_sparse_rows(gradient: Tensor | None) -> bool:
 
 
 @cache
-def _choose_codes(bits: int, dtype: torch.dtype) -> tuple[Code, ...]:
+def choose_codes(bits: int, dtype: torch.dtype) -> tuple[Code, ...]:
     """Return the code of each section."""
     if bits == EXACT:
-        return (Exact(256, dtype),) * 3 + (Exact(4, dtype),)
-    if bits > _WARM_UP_BITS:
-        return (Uniform(64, bits),) * 3 + (Exact(4, torch.float32),)
-    strips = Normal(64, min(5, bits + 2), is_unbiased=True)
-    return Normal(256, bits, is_unbiased=False), strips, Uniform(32, min(8, bits + 5)), Exact(4, torch.float32)
+        return Exact(4, dtype), Exact(256, dtype), Exact(256, dtype)
+    plain = Uniform(32, 6) if bits in _FINENESS else Uniform(64, bits)
+    return Exact(4, torch.float32), plain, Uniform(64, 4, is_compressed=True)
 
 
 class Bucket:
@@ -99,47 +106,46 @@ class Bucket:
         """What this worker's last message has lacked, by section."""
         self.device = like.device
         self._dtype = torch.promote_types(like.dtype, torch.float32) if bits == EXACT else torch.float32
-        self._large = [each for each in pieces if each.is_matrix and bits <= _WARM_UP_BITS]
+        self._large = [each for each in pieces if each.is_matrix and bits in _FINENESS]
         self._plain = [each for each in pieces if each not in self._large]
         self._matrices: list[Matrix] = []
         self._first_step = 0  # of the matrices
         counts = [count_entries(len(each.rows), each.columns) for each in self._large]
-        self._sizes = [[each[section] for each in counts] for section in range(len(Parts._fields))]
-        self._sizes[_PLAIN] += [each.entries for each in self._plain]
-        self._sizes[_NUMBERS] += [2 * bool(self._large), numbers]  # first a checksum, and its square
-        # Tensors may have very different sizes, so no block has entries of two.
-        blocks = [code.block for code in _choose_codes(bits, self._dtype)[:_NUMBERS]] + [1]
+        self._sizes = [
+            [each.factor for each in counts] + [2 * bool(self._large), numbers],  # with a checksum, and its square
+            [each.core for each in counts] + [each.entries for each in self._plain],
+            [each.bulk + each.strips for each in counts],
+        ]
+        codes = choose_codes(bits, self._dtype)
+        # Tensors may have very different sizes, so no rounded block has entries of two.
+        blocks = [1, codes[_PLAIN].block, codes[_MATRICES].block]
         pairs = zip(self._sizes, blocks, strict=True)
         self._starts = [[0, *accumulate(-(-each // block) * block for each in sizes)] for sizes, block in pairs]
+        self.format: Format = tuple(
+            Section(code, -(-starts[-1] // code.block)) for code, starts in zip(codes, self._starts, strict=True)
+        )
+        """That of the messages."""
 
     def change_bits(self, bits: int) -> bool:
         """Take other bits between two steps; return False if they need a new bucket."""
-        if bits != self.bits and max(bits, self.bits) > _WARM_UP_BITS:
+        if bits != self.bits and not {bits, self.bits} <= _FINENESS.keys():
             return False
         self.bits = bits
         return True
 
-    def find_format(self, step: int) -> Format:
-        """Return the format of the messages after a number of steps."""
-        codes = _choose_codes(max(self.bits, _WARM_UP_BITS) if step < _WARM_UP else self.bits, self._dtype)
-        pairs = zip(codes, self._starts, strict=True)
-        return tuple(Section(code, -(-starts[-1] // code.block)) for code, starts in pairs)
-
-    @property
-    def format(self) -> Format:
-        """That of the next messages."""
-        return self.find_format(self.steps)
-
     @property
     def usual_bytes(self) -> int:
         """The length of a message to a single owner after the first steps, if no block is zero."""
-        return count_bytes(self.find_format(_WARM_UP))
+        length = count_bytes(self.format[:_MATRICES])
+        if self._large:
+            length += round(self._starts[_MATRICES][-1] * _FINENESS[self.bits].bits / 8)
+        return length
 
     @contextmanager
     def _compute(self) -> Iterator[None]:
         """Return a context whose results don't depend on the modes in which the script has called."""
         if self.bits != EXACT:
-            load_for(self._starts[_BULK][-1] + self._starts[_PLAIN][-1])
+            load_for(self._starts[_MATRICES][-1] + self._starts[_PLAIN][-1])
         with torch.no_grad(), torch.autocast(self.device.type, enabled=False), limit_threads():
             yield
 
@@ -168,29 +174,45 @@ class Bucket:
             views.append([flat[start : start + size] for start, size in zip(starts, sizes, strict=False)])
         return views
 
+    def _list_parts(self, views: list[list[Tensor]]) -> Iterator[tuple[Piece, Matrix, Parts[Tensor]]]:
+        for piece, matrix, factor, core, rest in zip(self._large, self._get_matrices(), *views, strict=False):
+            yield piece, matrix, Parts(rest[: piece.entries], rest[piece.entries :], core, factor)
+
     def encode(self, get_gradient: GetTensor, weight: float = 1.0, numbers: Tensor | None = None) -> Records:
         """Return the records of the gradients and the numbers times a weight, on the gradients' device."""
         with self._compute():
             form = self.format
             sections = [torch.zeros(count, code.block, dtype=self._dtype, device=self.device) for code, count in form]
-            self._fill(self._view_parts(sections), get_gradient, weight, numbers)
+            least_scales = [each.new_zeros(len(each)) for each in sections]
+            views = self._view_parts(sections)
+            self._split_matrices(views, get_gradient, weight, least_scales[_MATRICES])
+            self._fill_rest(views, get_gradient, weight, numbers)
             records = []
             for number, ((code, count), blocks) in enumerate(zip(form, sections, strict=True)):
                 if not count:
                     records.append(blocks.new_empty(0, code.record_bytes, dtype=torch.uint8))
                     continue
-                values = rotate(blocks) if isinstance(code, Normal) else blocks
-                rounded, self.residuals[number] = code.encode(values, self.residuals.get(number))
+                rounded, self.residuals[number] = code.encode(blocks, least_scales[number], self.residuals.get(number))
                 records.append(rounded)
             return records
 
-    def _fill(self, views: list[list[Tensor]], get_gradient: GetTensor, weight: float, numbers: Tensor | None) -> None:
-        for piece, matrix, parts in zip(self._large, self._get_matrices(), zip(*views, strict=False), strict=False):
+    def _split_matrices(
+        self, views: list[list[Tensor]], get_gradient: GetTensor, weight: float, least_scales: Tensor
+    ) -> None:
+        """Write the parts of each matrix. All its blocks get one scale, so large entries get more bits than small ones."""
+        bits = _WARM_UP_BITS if self.steps - self._first_step < _WARM_UP else self.bits
+        block = self.format[_MATRICES].code.block
+        places = pairwise(self._starts[_MATRICES])
+        for (piece, matrix, parts), (start, stop) in zip(self._list_parts(views), places, strict=True):
             gradient = get_gradient(piece.position)
             if gradient is not None:
-                matrix.split(
-                    piece.select(gradient).detach().reshape(-1, piece.columns).to(parts[0]), weight, Parts(*parts)
-                )
+                own = piece.select(gradient).detach().reshape(-1, piece.columns).to(parts.bulk)
+                length = matrix.split(own, weight, parts)
+                least_scales[start // block : stop // block] = length * (_FINENESS[bits].scale / piece.entries**0.5)
+
+    def _fill_rest(
+        self, views: list[list[Tensor]], get_gradient: GetTensor, weight: float, numbers: Tensor | None
+    ) -> None:
         if self._compares:
             checksum = torch.stack([each.sum_state() for each in self._matrices]).sum() % _CHECKSUMS
             views[_NUMBERS][-2].copy_(torch.stack([checksum, checksum.square()]))
@@ -216,8 +238,7 @@ class Bucket:
             for (code, count), each in zip(self.format, records, strict=True):
                 sections.append(code.decode(each) if count else each.new_empty(0, dtype=self._dtype))
             views = self._view_parts(sections)
-            pairs = zip(self._get_matrices(), zip(*views, strict=False), strict=False)
-            means = [matrix.join(Parts(*parts), self.steps - self._first_step) for matrix, parts in pairs]
+            means = [matrix.join(parts, self.steps - self._first_step) for _, matrix, parts in self._list_parts(views)]
             means += views[_PLAIN][len(self._large) :]
             sources = []
             targets = []

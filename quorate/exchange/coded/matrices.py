@@ -38,19 +38,21 @@ _FOLLOWED_EVERY = 2  # steps, later on
 _LARGE, _LARGE_FOLLOWED_EVERY = 1 << 17, 4  # the same from a number of entries on, where it would take most of the time
 _LEAST_LENGTH = 1e-6  # of an axis in a sketch, whose lengths add up to at most 1, so that all stay well defined
 _NEWEST_AXES, _NEWEST_SIZES, _NEWEST_BULK = 0.15, 0.08, 0.2  # the weights of the newest mean in moving averages
-_LEAST_SIZE = 0.01  # of a row's or column's mean square, relative to that of the matrix
+# Of a row's or column's mean square, relative to that of the matrix. With 0.01, small rows would mostly round to 0,
+# although Adam moves them as far as any others: the workload `halves` of the benchmarks then ends worse.
+_LEAST_SIZE = 1e-5
 _LARGEST_FACTOR = 0.95  # of the prediction; below 1, so that it forgets
 _AXIS_LEVELS = 1 << 14  # from 0 to 1, to which the entries of an axis are rounded
 _TINY = 1e-30
 
 
-class Parts(NamedTuple):
-    """The flat parts of a matrix: those of the equations above, and the factor c (1,)."""
+class Parts[T](NamedTuple):
+    """The flat parts of a matrix, or their lengths: those of the equations above, and the factor c (1,)."""
 
-    bulk: Tensor
-    strips: Tensor
-    core: Tensor
-    factor: Tensor
+    bulk: T
+    strips: T
+    core: T
+    factor: T
 
 
 def count_axes(rows: int, columns: int) -> int:
@@ -58,10 +60,10 @@ def count_axes(rows: int, columns: int) -> int:
     return max(1, min(_MOST_AXES, round(rows * columns / (rows + columns) / _ENTRIES_PER_STRIP_ENTRY)))
 
 
-def count_entries(rows: int, columns: int) -> tuple[int, int, int, int]:
-    """Return the lengths of a matrix's `Parts`."""
+def count_entries(rows: int, columns: int) -> Parts[int]:
+    """Return the lengths of a matrix's parts."""
     axes = count_axes(rows, columns)
-    return rows * columns, axes * (rows + columns), axes * axes, 1
+    return Parts(rows * columns, axes * (rows + columns), axes * axes, 1)
 
 
 def _view_arrays(*tensors: Tensor) -> tuple[np.ndarray, ...]:
@@ -125,18 +127,14 @@ class Matrix:
         left, right = strips.split([self._axes * each for each in self._prediction.shape])
         return left.view(self._axes, -1), right.view(self._axes, -1)
 
-    def split(self, gradient: Tensor, weight: float, out: Parts) -> None:
-        """Write the parts of a gradient (m, n) in float32, times a weight."""
+    def split(self, gradient: Tensor, weight: float, out: Parts[Tensor]) -> Tensor | float:
+        """Write the parts of a gradient (m, n) in float32, times a weight, and return the length of the bulk."""
         u = self._left.axes
         v = self._right.axes
         if loops := find_loops(gradient):
             sides = _view_arrays(u, v, self._left.scales, self._right.scales)
-            bulk, _, _, own = parts = _view_arrays(*out)
-            predicted = self._prediction.numpy()
-            loops.split(gradient.contiguous().numpy(), float(weight), sides, predicted, parts)
-            own[0] = min(max(own[0], -_LARGEST_FACTOR), _LARGEST_FACTOR)
-            loops.subtract(bulk, own[0], predicted.reshape(-1))
-            return
+            arrays = (gradient.contiguous().numpy(), sides, self._prediction.numpy(), _view_arrays(*out))
+            return float(loops.split(*arrays, float(weight), _LARGEST_FACTOR))
         x = torch.mul(gradient, (weight / self._left.scales)[:, None], out=out.bulk.view_as(self._prediction))
         x.div_(self._right.scales)
         y, z = self._view_strips(out.strips)
@@ -149,9 +147,10 @@ class Matrix:
         prediction = self._prediction.view(-1)
         factor = (out.bulk.dot(prediction) / prediction.dot(prediction)).nan_to_num_(0.0)
         out.factor.copy_(factor.clamp_(-_LARGEST_FACTOR, _LARGEST_FACTOR))
-        out.bulk.addcmul_(prediction, out.factor, value=-1)
+        length: Tensor = torch.linalg.vector_norm(out.bulk.addcmul_(prediction, out.factor, value=-1))
+        return length
 
-    def join(self, mean: Parts, step: int) -> Tensor:
+    def join(self, mean: Parts[Tensor], step: int) -> Tensor:
         """Return the gradient of the mean parts in the memory of their bulk, and learn from it."""
         u = self._left.exact_axes
         v = self._right.exact_axes

@@ -15,10 +15,8 @@ _summing = compile_kernel(fastmath={"reassoc", "contract"})
 _exact = compile_kernel()
 _ONE = np.float32(1)
 _ZERO = np.float32(0)
-_NEXT = np.uint64(1)
-# The bits of a word that hold eight codes of 2 bits, two in each pair of bytes, or one in each byte.
-_PAIRS, _SINGLES = np.uint64(0x000F000F000F000F), np.uint64(0x0303030303030303)
 _TILE = 96  # rows of a product that stay in the cache
+_RUN = 32  # blocks that are packed at once, since a loop over a single one is too short to be vectorised
 
 
 @_summing
@@ -31,8 +29,13 @@ def _dot(first: Array, second: Array) -> float:
 
 @_exact
 def split(
-    gradient: Array, weight: float, sides: tuple[Array, ...], prediction: Array, parts: tuple[Array, ...]
-) -> None:
+    gradient: Array,
+    sides: tuple[Array, ...],
+    prediction: Array,
+    parts: tuple[Array, ...],
+    weight: float,
+    largest_factor: float,
+) -> float:
     """See `Matrix.split`; `sides` has the transposed axes of rows and columns, and then their scales."""
     u, v, row_scales, column_scales = sides
     bulk, strips, flat_core, out_factor = parts
@@ -46,23 +49,28 @@ def split(
     y = np.dot(v, x.T, strips[: rank * rows].reshape(u.shape))
     z = np.dot(u, x, strips[rank * rows :].reshape(v.shape))
     core = np.dot(z, v.T, flat_core.reshape(rank, rank))
-    subtract(z.reshape(-1), 1.0, np.dot(core, v).reshape(-1))
+    _subtract(z.reshape(-1), 1.0, np.dot(core, v).reshape(-1))
     left = np.ascontiguousarray(np.concatenate((y, u)).T)
     right = np.concatenate((v, z))
-    subtract(y.reshape(-1), 1.0, np.dot(core.T, u).reshape(-1))
+    _subtract(y.reshape(-1), 1.0, np.dot(core.T, u).reshape(-1))
     product = square = 0.0
     for start in range(0, rows, _TILE):
         main = np.dot(left[start : start + _TILE], right)
         for i in range(len(main)):
             row, predicted = x[start + i], prediction[start + i]
-            subtract(row, 1.0, main[i])
+            _subtract(row, 1.0, main[i])
             product += _dot(row, predicted)
             square += _dot(predicted, predicted)
-    out_factor[0] = product / square if square else 0.0
+    out_factor[0] = min(max(product / square, -largest_factor), largest_factor) if square else 0.0
+    square = 0.0
+    for i in range(rows):
+        _subtract(x[i], out_factor[0], prediction[i])
+        square += _dot(x[i], x[i])
+    return float(np.sqrt(square))
 
 
 @_exact
-def subtract(values: Array, factor: float, other: Array) -> None:
+def _subtract(values: Array, factor: float, other: Array) -> None:
     """Subtract a multiple of one vector from another."""
     for i in range(len(values)):
         values[i] -= np.float32(factor) * other[i]
@@ -133,24 +141,6 @@ def orthonormalize(rows: Array) -> tuple[Array, Array]:
 
 
 @_inline
-def _interleave(source: Array, out: Array) -> None:
-    """Write the sums and differences of both halves in turn. Five such stages multiply by Hadamard's matrix of 32."""
-    half = np.uint64(len(source) // 2)  # unsigned indices need no check of their sign
-    for j in range(half):
-        out[j + j] = source[j] + source[j + half]
-        out[j + j + _NEXT] = source[j] - source[j + half]
-
-
-@_inline
-def _separate(source: Array, out: Array) -> None:
-    """Undo `_interleave`, but for a factor of 2."""
-    half = np.uint64(len(source) // 2)
-    for j in range(half):
-        out[j] = source[j + j] + source[j + j + _NEXT]
-        out[j + half] = source[j + j] - source[j + j + _NEXT]
-
-
-@_inline
 def _write_scale(record: Array, scale: float) -> float:
     """Write a number as a bfloat16, and return that."""
     bits = np.float32(scale).view(np.uint32)
@@ -166,19 +156,17 @@ def _read_scale(record: Array) -> float:
 
 
 @_inline
-def _pack(codes: Array, words: Array, bits: int, packed: Array) -> None:
-    """Pack codes as `bit_packing` does; `words` has their memory."""
-    if bits == 2:
-        for i in range(len(words)):
-            pairs = (words[i] | words[i] >> np.uint64(6)) & _PAIRS
-            fours = pairs | pairs >> np.uint64(12)
-            packed[2 * i] = fours
-            packed[2 * i + 1] = fours >> np.uint64(32)
+def _pack(codes: Array, bits: int, packed: Array) -> None:
+    """Pack codes as `bit_packing` does."""
+    if bits == 4:
+        pairs = codes.view(np.uint16)
+        for i in range(len(pairs)):
+            packed[i] = pairs[i] | pairs[i] >> 4
     elif bits == 8:
         for i in range(len(codes)):
             packed[i] = codes[i]
     else:
-        for i in range(len(words)):
+        for i in range(len(codes) // 8):
             word = np.int64(0)
             for j in range(8):
                 word |= np.int64(codes[8 * i + j]) << bits * j
@@ -187,17 +175,16 @@ def _pack(codes: Array, words: Array, bits: int, packed: Array) -> None:
 
 
 @_inline
-def _unpack(packed: Array, bits: int, codes: Array, words: Array) -> None:
-    if bits == 2:
-        for i in range(len(words)):
-            fours = np.uint64(packed[2 * i]) | np.uint64(packed[2 * i + 1]) << np.uint64(32)
-            pairs = (fours | fours << np.uint64(12)) & _PAIRS
-            words[i] = (pairs | pairs << np.uint64(6)) & _SINGLES
+def _unpack(packed: Array, bits: int, codes: Array) -> None:
+    if bits == 4:
+        pairs = codes.view(np.uint16)
+        for i in range(len(pairs)):
+            pairs[i] = (packed[i] | packed[i] << 4) & 0x0F0F
     elif bits == 8:
         for i in range(len(codes)):
             codes[i] = packed[i]
     else:
-        for i in range(len(words)):
+        for i in range(len(codes) // 8):
             word = np.int64(0)
             for j in range(bits):
                 word |= np.int64(packed[bits * i + j]) << 8 * j
@@ -206,122 +193,105 @@ def _unpack(packed: Array, bits: int, codes: Array, words: Array) -> None:
 
 
 @_exact
-def rotate(blocks: Array, signs: Array) -> None:
-    """Rotate blocks in place; `signs` has one for each entry of a block."""
-    first, second = np.empty_like(signs), np.empty_like(signs)
-    for i in range(len(blocks)):
-        block = blocks[i]
-        for j in range(len(block)):
-            first[j] = block[j] * signs[j]
-        for _ in range(2):
-            _interleave(first, second)
-            _interleave(second, first)
-        _interleave(first, block)
-
-
-@_exact
 def _is_usual(blocks: Array, residual: Array, largest: float) -> bool:
     values = residuals = 0.0
-    for i in range(len(blocks)):
-        values += _dot(blocks[i], blocks[i])
-        residuals += _dot(residual[i], residual[i])
+    for start in range(0, len(blocks), _RUN):
+        own, rest = blocks[start : start + _RUN].reshape(-1), residual[start : start + _RUN].reshape(-1)
+        values += _dot(own, own)
+        residuals += _dot(rest, rest)
     return residuals < largest**2 * values
 
 
 @_exact
-def encode_normal(
-    blocks: Array, residual: Array, settings: tuple[float, ...], bits: int, is_unbiased: bool, records: Array
+def encode(
+    blocks: Array,
+    least_scales: Array,
+    residual: Array,
+    settings: tuple[float, ...],
+    bits: int,
+    keeps_zeros: bool,
+    records: Array,
 ) -> None:
-    """See `Normal.encode`."""
-    largest, spacing, feedback = settings
+    """See `Uniform.encode`."""
+    largest, feedback, dead_zone = settings
     size = blocks.shape[1]
-    codes = np.empty(size, np.uint8)
-    words = codes.view(np.uint64)
-    top = np.float32((1 << bits) - 1)
-    middle = top / np.float32(2)
+    width = size * bits // 8
+    most = np.float32((1 << bits - 1) - 1)
+    zone = np.float32(dead_zone)
+    if keeps_zeros:
+        flat, rest = blocks.reshape(-1), residual.reshape(-1)
+        for j in range(len(flat)):
+            rest[j] = rest[j] if flat[j] else _ZERO
     share = _ONE if _is_usual(blocks, residual, largest) else _ZERO
     sent, kept = share * np.float32(feedback), share * np.float32(1 - feedback)
-    levels = np.empty(size, np.float32)
-    for i in range(len(blocks)):
-        block, rest = blocks[i], residual[i]
-        for j in range(size):
-            block[j] += sent * rest[j]
-        square = _dot(block, block)
-        factor = np.float32(np.sqrt(size / square) / spacing) if square else _ZERO
-        for j in range(size):
-            level = min(max(np.rint(block[j] * factor + middle), _ZERO), top)
-            codes[j] = np.int32(level)
-            levels[j] = level - middle
-        product = _dot(levels, block)
-        best = square / product if is_unbiased else product / _dot(levels, levels)
-        if not square < np.inf:
-            best = square
-        scale = _write_scale(records[i], best if square else _ZERO)
-        for j in range(size):
-            rest[j] = block[j] - levels[j] * scale + kept * rest[j]
-        _pack(codes, words, bits, records[i][2:])
-
-
-@_exact
-def encode_uniform(blocks: Array, residual: Array, largest: float, bits: int, records: Array) -> None:
-    """See `Uniform.encode`."""
-    size = blocks.shape[1]
-    codes = np.empty(size, np.uint8)
-    words = codes.view(np.uint64)
-    most = np.float32((1 << bits - 1) - 1)
-    flat, rest = blocks.reshape(-1), residual.reshape(-1)
-    for j in range(len(flat)):
-        rest[j] = rest[j] if flat[j] else _ZERO
-    share = _ONE if _is_usual(blocks, residual, largest) else _ZERO
-    for j in range(len(flat)):
-        flat[j] += share * rest[j]
+    codes = np.empty((_RUN, size), np.uint8)
+    packed = np.empty((_RUN, width), np.uint8)
     magnitudes = blocks.view(np.int32)  # without their signs, these are ordered like the values, and then NaN
-    for i in range(len(blocks)):
-        block, left, own = blocks[i], residual[i], magnitudes[i]
-        highest = np.int32(0)
-        for j in range(size):
-            highest = max(highest, np.int32(own[j] & np.int32(0x7FFFFFFF)))
-        scale = _write_scale(records[i], np.int32(highest).view(np.float32) / most)
-        factor = _ONE / scale if _ONE / scale < np.inf else _ZERO
-        for j in range(size):
-            level = min(max(np.rint(block[j] * factor), -most), most)
-            codes[j] = np.int32(level + most)
-            left[j] = block[j] - level * scale
-        _pack(codes, words, bits, records[i][2:])
+    for start in range(0, len(blocks), _RUN):
+        count = min(_RUN, len(blocks) - start)
+        flat, rest = blocks[start : start + count].reshape(-1), residual[start : start + count].reshape(-1)
+        for j in range(len(flat)):
+            flat[j] += sent * rest[j]
+            rest[j] = flat[j] + kept * rest[j]
+        for k in range(count):
+            i = start + k
+            highest = np.int32(0)
+            for j in range(size):
+                highest = max(highest, np.int32(magnitudes[i, j] & np.int32(0x7FFFFFFF)))
+            scale = _write_scale(records[i], np.maximum(np.int32(highest).view(np.float32) / most, least_scales[i]))
+            factor = _ONE / scale if _ONE / scale < np.inf else _ZERO
+            for j in range(size):
+                value = blocks[i, j] * factor
+                level = min(max(np.rint(value), -most), most) if abs(value) > zone else _ZERO
+                codes[k, j] = np.int32(level + most)
+                residual[i, j] -= level * scale
+        _pack(codes[:count].reshape(-1), bits, packed.reshape(-1))
+        for k in range(count):
+            for j in range(width):
+                records[start + k, 2 + j] = packed[k, j]
+
+
+@_inline
+def _read_codes(records: Array, bits: int, packed: Array, codes: Array) -> None:
+    """Unpack the codes of at most `_RUN` records."""
+    for k in range(len(records)):
+        for j in range(packed.shape[1]):
+            packed[k, j] = records[k, 2 + j]
+    _unpack(packed.reshape(-1), bits, codes[: len(records)].reshape(-1))
 
 
 @_exact
-def average(records: Array, bits: int, middle: float, out: Array) -> None:
-    """Write the mean of the blocks for some records (terms, blocks, bytes)."""
-    codes = np.empty(out.shape[1], np.uint8)
-    words = codes.view(np.uint64)
-    for i in range(len(out)):
-        block = out[i]
-        block[:] = 0
+def decode(records: Array, bits: int, out: Array) -> None:
+    """See `Uniform.decode`."""
+    most = np.float32((1 << bits - 1) - 1)
+    codes = np.empty((_RUN, out.shape[1]), np.uint8)
+    packed = np.empty((_RUN, records.shape[1] - 2), np.uint8)
+    for start in range(0, len(out), _RUN):
+        run = records[start : start + _RUN]
+        _read_codes(run, bits, packed, codes)
+        for k in range(len(run)):
+            scale = _read_scale(run[k])
+            for j in range(out.shape[1]):
+                out[start + k, j] = (np.float32(codes[k, j]) - most) * scale
+
+
+@_exact
+def average(records: Array, bits: int, out: Array, least_scales: Array) -> None:
+    """See `Uniform.average`."""
+    most = np.float32((1 << bits - 1) - 1)
+    terms = np.float32(len(records))
+    codes = np.empty((_RUN, out.shape[1]), np.uint8)
+    packed = np.empty((_RUN, records.shape[2] - 2), np.uint8)
+    squares = np.zeros(len(out))
+    for start in range(0, len(out), _RUN):
+        out[start : start + _RUN] = 0
         for term in range(len(records)):
-            record = records[term, i]
-            scale = _read_scale(record) / np.float32(len(records))
-            if scale:
-                _unpack(record[2:], bits, codes, words)
-                for j in range(len(block)):
-                    block[j] += (np.float32(codes[j]) - np.float32(middle)) * scale
-
-
-@_exact
-def decode_and_rotate_back(records: Array, bits: int, middle: float, signs: Array, out: Array) -> None:
-    """See `Normal.decode`."""
-    first, second = np.empty_like(signs), np.empty_like(signs)
-    codes = np.empty(out.shape[1], np.uint8)
-    words = codes.view(np.uint64)
+            run = records[term, start : start + _RUN]
+            _read_codes(run, bits, packed, codes)
+            for k in range(len(run)):
+                scale = _read_scale(run[k]) / terms
+                squares[start + k] += np.float64(scale) ** 2
+                for j in range(out.shape[1]):
+                    out[start + k, j] += (np.float32(codes[k, j]) - most) * scale
     for i in range(len(out)):
-        block = out[i]
-        scale = _read_scale(records[i]) / np.float32(32)
-        _unpack(records[i][2:], bits, codes, words)
-        for j in range(len(block)):
-            first[j] = np.float32(codes[j]) - np.float32(middle)
-        for _ in range(2):
-            _separate(first, second)
-            _separate(second, first)
-        _separate(first, second)
-        for j in range(len(block)):
-            block[j] = second[j] * signs[j] * scale
+        least_scales[i] = np.sqrt(squares[i])

@@ -21,6 +21,7 @@ from typing import Any, Literal
 
 import numpy as np
 import torch
+import zstandard
 from torch import Tensor
 
 from quorate.core.errors import DataError, RunError
@@ -38,7 +39,6 @@ def import_seal() -> Any:
         RunError: if the extra `he` is not installed.
     """
     try:
-        importlib.import_module("zstandard")
         return importlib.import_module("tenseal.sealapi")
     except ImportError as error:
         raise RunError(
@@ -98,7 +98,7 @@ class Context:
             content = path.read_bytes()
         compression, body = _HEADER.unpack_from(content)[4], content[_HEADER.size :]
         if compression == _ZSTANDARD:
-            body = importlib.import_module("zstandard").ZstdDecompressor().decompressobj().decompress(body)
+            body = zstandard.ZstdDecompressor().decompressobj().decompress(body)
         elif compression != _UNCOMPRESSED:
             raise RunError("this build of TenSEAL does not compress with Zstandard", "install TenSEAL from its wheel")
         if isinstance(item, self.seal.Ciphertext | self.seal.PublicKey):

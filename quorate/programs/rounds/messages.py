@@ -466,13 +466,11 @@ class Coded(_Header):
     """The format of a term's coded gradients.
 
     Args:
-        steps: The means that its bucket has decoded.
         blocks: Those of each section.
     """
 
     bits: Bits
-    steps: Count
-    blocks: tuple[Count, Count, Count, Count]
+    blocks: tuple[Count, Count, Count]
 
 
 class Term(_Header):

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 import torch
+import zstandard
 from torch import nn
 
 from quorate.exchange.coded import compiled, messages
 from quorate.exchange.coded.buckets import BITS, divide_model, make_buckets
 from quorate.exchange.coded.in_one_process import CodedMean
-from quorate.exchange.coded.rounding import Normal, rotate
+from quorate.exchange.coded.rounding import Uniform
 from quorate.exchange.encoding.cpu_kernels import import_loops
 
 SHAPES = [(96, 64), (96,), (), (0, 3), (24, 8, 3, 3), (2, 700), (300, 256)]
@@ -39,13 +42,32 @@ def form(request, monkeypatch):
     use_loops(monkeypatch, request.param == "compiled")
 
 
-@pytest.mark.parametrize(("bits", "error"), [(2, 0.1188), (4, 0.01154), (5, 0.00349)])
-def test_rounding_has_the_error_of_the_best_uniform_quantizer(bits, error):
-    # Max, "Quantizing for minimum distortion", 1960, table 2. The entries are not normal before the rotation.
-    values = torch.randn(400, 256) * torch.linspace(0.1, 2, 256)
-    code = Normal(256, bits, is_unbiased=False)
-    records, _ = code.encode(rotate(values.clone()), None)
-    assert (code.decode(records) - values).square().sum() / values.square().sum() == pytest.approx(error, rel=0.06)
+@pytest.mark.parametrize("scale", [0.75, 1.5])
+def test_a_message_has_hardly_more_bits_than_the_entropy_of_its_levels(scale):
+    values = torch.randn(4000, 64)
+    code = Uniform(64, 4, is_compressed=True)
+    form = (messages.Section(code, len(values)),)
+    records, _ = code.encode(values.clone(), torch.full((len(values),), scale), None)
+    (message,) = messages.write(form, [records])
+    decoded = code.decode(*messages.read(form, [message]))
+    assert (decoded - values).abs().max() < 0.7 * scale
+    entropy = torch.distributions.Categorical(decoded.unique(return_counts=True)[1]).entropy() / math.log(2)
+    assert entropy <= 8 * len(message) / values.numel() < 1.08 * entropy
+
+
+@pytest.mark.parametrize("owners", [1, 3, 50])
+@pytest.mark.parametrize("bits", BITS)
+def test_the_messages_of_all_owners_give_the_records_back(bits, owners):
+    (bucket,) = make_buckets(divide_model([(40, 48), (96,), (5,)]), bits, torch.empty(0), numbers=3)
+    records = bucket.encode(draw(1, [(40, 48), (96,), (5,)])[0].__getitem__, numbers=torch.randn(3))
+    written = messages.write(bucket.format, records, owners)
+    assert all(map(torch.equal, messages.read(bucket.format, written), records))
+
+
+def test_a_message_of_random_levels_is_within_its_bound():
+    form = (messages.Section(Uniform(64, 4, is_compressed=True), 5000),)
+    (message,) = messages.write(form, [torch.randint(256, (5000, 34), dtype=torch.uint8)])
+    assert 5000 * 34 < len(message) <= messages.count_bytes(form)
 
 
 @pytest.mark.parametrize("bits", BITS)
@@ -59,8 +81,8 @@ def test_the_means_add_up_to_the_true_ones_and_have_their_variance(bits):
     true, decoded = torch.stack(true), torch.stack(decoded)
     # What is missing is about one step's gradient, and not the root of 40 times that.
     assert (decoded - true).sum(0).norm() < (1e-5 if bits == 32 else 1.8 / bits**0.5) * true[0].norm()
-    assert decoded[20:].norm() / true[20:].norm() == pytest.approx(1, abs=0.04)
-    assert bits <= 8 * coded.sent_bytes / true.shape[1] < bits + 1.2
+    assert decoded[20:].norm() / true[20:].norm() == pytest.approx(1, abs=0.1 if bits == 2 else 0.02)
+    assert 8 * coded.sent_bytes / true.shape[1] < (bits if bits < 8 else bits + 0.5)
 
 
 def test_the_main_axes_arrive_on_time():
@@ -69,8 +91,19 @@ def test_the_main_axes_arrive_on_time():
     for step in range(30):
         sharp = (-1) ** step * left @ right
         (mean,) = coded.average([[sharp + 0.3 * torch.randn(128, 96)] for _ in range(2)])
-    # Two hops of a plain code with 2 bits would deliver 0.88 ** 2 of it.
     assert (mean * sharp).sum() / sharp.square().sum() == pytest.approx(1, abs=0.03)
+
+
+def test_rows_with_tiny_gradients_arrive_as_well():
+    # Adam moves them as far as the others.
+    sizes = torch.where(torch.arange(128) % 4 == 0, 0.01, 1.0)[:, None]
+    coded = CodedMean([torch.randn(128, 96)], 2, 2)
+    true, decoded = torch.zeros(2, 128, 96)
+    for _ in range(100):
+        gradients = [[sizes * (1 + torch.randn(128, 96))] for _ in range(2)]
+        true += find_mean(gradients).view_as(true)
+        decoded += coded.average(gradients)[0]
+    assert (decoded - true)[::4].norm() < 0.2 * true[::4].norm()
 
 
 def test_unused_rows_of_an_embedding_stay_zero_and_cost_next_to_nothing():
@@ -155,9 +188,18 @@ def test_records_show_a_gradient_that_is_not_finite(value, position):
     assert messages.are_finite(bucket.format, bucket.encode(gradients.__getitem__)) == (position and value == 1e30)
 
 
+@pytest.mark.parametrize("size", [0, 33, 35, 1 << 27, None])
+def test_a_frame_with_another_content_size_is_refused(size):
+    form = (messages.Section(Uniform(64, 4, is_compressed=True), 1),)
+    frame = zstandard.ZstdCompressor(write_content_size=size is not None).compress(bytes(34 if size is None else size))
+    with pytest.raises(messages.DamagedMessage, match="another size"):
+        messages.read(form, [frame])
+
+
+@pytest.mark.parametrize("bits", [2, 8])
 @pytest.mark.parametrize("change", [lambda each: each[:-1], lambda each: each + b"\0", lambda each: b""])
-def test_a_message_of_a_wrong_length_is_refused(change):
-    (bucket,) = make_buckets(divide_model([(96, 64), (96,)]), 2, torch.empty(0))
+def test_a_message_of_a_wrong_length_is_refused(change, bits):
+    (bucket,) = make_buckets(divide_model([(96, 64), (96,)]), bits, torch.empty(0))
     (message,) = messages.write(bucket.format, bucket.encode(draw(1)[0].__getitem__))
     with pytest.raises(messages.DamagedMessage):
         messages.Owner().average(bucket.format, [message, change(message)])

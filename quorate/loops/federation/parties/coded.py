@@ -11,7 +11,7 @@ from torch import Tensor
 from quorate.core.layout import Layout
 from quorate.core.messages import Message, Ragged
 from quorate.exchange.coded import messages
-from quorate.exchange.coded.buckets import Bucket, divide_model, has_sparse_rows, make_buckets
+from quorate.exchange.coded.buckets import choose_codes, divide_model, has_sparse_rows, make_buckets
 from quorate.loops.federation.parties.terms import VALUES
 from quorate.programs.rounds.coding import read_message
 from quorate.programs.rounds.messages import Coded, InvalidMessage, Packet
@@ -21,9 +21,7 @@ _PADDING = 1024  # entries by which the blocks of a small tensor may exceed it
 
 def find_format(coded: Coded) -> messages.Format:
     """Return the format of a term's message."""
-    like = torch.empty(0, dtype=torch.float32, device="cpu")
-    empty = Bucket((), coded.bits, 0, like).find_format(coded.steps)
-    return tuple(each._replace(blocks=count) for each, count in zip(empty, coded.blocks, strict=True))
+    return tuple(map(messages.Section, choose_codes(coded.bits, torch.float32), coded.blocks))
 
 
 def describe_message(coded: Coded, layout: Layout) -> Message:
@@ -95,9 +93,7 @@ class TermCode:
     def describe(self, part: int) -> Coded:
         """Return the field `coded` of a step's term."""
         bucket = self._buckets[part]
-        return Coded.model_validate(
-            {"bits": bucket.bits, "steps": bucket.steps, "blocks": [each.blocks for each in bucket.format]}
-        )
+        return Coded.model_validate({"bits": bucket.bits, "blocks": [each.blocks for each in bucket.format]})
 
     def encode(self, part: int, gradients: Tensor) -> Message:
         """Return the values of a step's term, given all gradients (d,)."""

@@ -12,7 +12,6 @@ from statistics import median
 from typing import NamedTuple
 
 from quorate.exchange.coded.buckets import BITS, LEAST_BITS
-from quorate.loops.federation.parties.terms import SIDE_BITS
 from quorate.programs.rounds.messages import Term
 
 _FREE = 0.03  # the share of a step's own time that further bits may cost; bits that are in use may cost twice that
@@ -77,7 +76,7 @@ class DivisionWatch:
 
     def _choose_bits(self, usual: _Timed) -> int:
         """Return the most bits that cost no noticeable time."""
-        seconds_of_bit = max(0.0, usual.seconds - usual.own) / (self.bits + SIDE_BITS)
+        seconds_of_bit = max(0.0, usual.seconds - usual.own) / self.bits
         chosen = LEAST_BITS
         for bits in BITS:
             share = 2 * _FREE if bits == self.bits else _FREE

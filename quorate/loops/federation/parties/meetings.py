@@ -539,7 +539,7 @@ class Meetings:
     def _average_coded(self, name: tuple[str, int], form: Coded, messages: list[Message]) -> Message:
         """Return the mean of a bucket's checked messages; what rounding leaves out goes with the next one."""
         last, owner = self._owners.pop(name, (None, Owner()))
-        if last is None or (last.bits, last.blocks) != (form.bits, form.blocks):
+        if last != form:
             owner = Owner()
         if len(self._owners) < _MOST_OPTIMIZERS * MOST_PARTS:
             self._owners[name] = (form, owner)

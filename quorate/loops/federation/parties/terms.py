@@ -11,7 +11,6 @@ from torch import Tensor
 
 from quorate.core.digests import digest_of_json
 from quorate.core.messages import Message
-from quorate.exchange.coded.buckets import EXACT
 from quorate.loops.federation.masks.holder import demand_uploads
 from quorate.loops.federation.setup import Settings, Setup
 from quorate.loops.parties.party import describe_sharing
@@ -26,8 +25,6 @@ WORD_SPACING = 1 / 16
 """That of masked gradients, in their unit. It adds under 0.1 % to the variance of the mean."""
 LARGEST_NUMBER = 1e12
 """The limit of the exact numbers of a count or a step; masks encode no larger one."""
-SIDE_BITS = 0.5
-"""The usual bits for each weight that coded gradients have beside their `bits`."""
 _MOST_IN_SHORT_WORDS = 32  # parties, each of which may then send 64 units
 _EXACT_BASE = 1 << 21  # each of an exact value's two masked words has room for the sum of 1,000 parties'
 _PACKET_ENTRIES = 2000  # take as many bytes as the headers of a packet, down to those of TCP
@@ -90,7 +87,7 @@ def describe_terms(setup: Setup) -> str:
     entries = sum(prod(shape) for _, shape in setup.parameters)
     bits: float | None = None
     if settings.bits is not None:
-        bits = settings.bits if settings.bits == EXACT else settings.bits + SIDE_BITS
+        bits = settings.bits
     elif wants_exact(settings):
         bits = 64 if settings.secure_aggregation else 32
     elif settings.secure_aggregation:  # masked words can't be compressed
