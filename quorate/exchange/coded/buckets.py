@@ -27,7 +27,7 @@ _NUMBERS, _PLAIN, _MATRICES = range(3)  # the sections
 
 
 class _Fineness(NamedTuple):
-    """The least scale of a matrix over the root mean square of its bulk, and the bits that an entry then usually has."""
+    """The least scale of a matrix over the root mean square of its bulk, and the usual bits of an entry."""
 
     scale: float
     bits: float
@@ -38,7 +38,7 @@ _WARM_UP, _WARM_UP_BITS = 6, 4  # the steps in which the axes are still unknown,
 _COMPARED_EVERY = 16  # steps
 _CHECKSUMS = 61  # their number; the mean of their squares must be precise in float32
 _LEAST_VARIANCE = 0.002  # of unequal checksums, with up to 400 workers
-_THIN, _SMALL = 4, 1024  # the side and the entries up to which a matrix is coded like a vector
+_THIN, _SMALL = 4, 512  # the side and the entries up to which a matrix is coded like a vector
 _SPARSE = 0.25  # the share of used rows below which sending only those takes fewer bytes
 _BUCKETS = 8  # of a model that is neither small nor large
 _SMALLEST_BUCKET = 28_000  # entries; the messages of fewer would mostly consist of TCP's headers
@@ -199,7 +199,7 @@ class Bucket:
     def _split_matrices(
         self, views: list[list[Tensor]], get_gradient: GetTensor, weight: float, least_scales: Tensor
     ) -> None:
-        """Write the parts of each matrix. All its blocks get one scale, so large entries get more bits than small ones."""
+        """Write the parts of each matrix. All its blocks get one scale, so larger entries get more bits."""
         bits = _WARM_UP_BITS if self.steps - self._first_step < _WARM_UP else self.bits
         block = self.format[_MATRICES].code.block
         places = pairwise(self._starts[_MATRICES])

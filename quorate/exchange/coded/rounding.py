@@ -15,11 +15,11 @@ from quorate.exchange.encoding import bit_packing
 
 SCALE_BYTES = 2
 """The length of the bfloat16 with which a rounded record begins."""
-# Entries below so many scales become 0. The nearest level would add variance, so that Adam would take shorter steps: the
-# workload `cautious` of the benchmarks then loses 3 % of its progress, and needs a seventh more bits.
+# Entries below so many scales become 0. The nearest level would add variance, so that Adam would take shorter steps:
+# the workload `cautious` of the benchmarks then loses 2 % more of its progress, and needs a sixth more bits.
 _DEAD_ZONE = 0.65
-# The share of the residual that joins the next message. All of it would double the noise from step to step, which the
-# sharp directions amplify: the workload `noise` then ends worse.
+# The share of the residual that joins the next message. With all of it, the noise doubles, and `cautious` ends worse.
+# With a quarter, the entries in the dead zone arrive later, and `halves` ends worse.
 _FEEDBACK = 0.5
 _LARGEST_RESIDUAL = 4.0  # times the length of the values that it joins
 

@@ -17,7 +17,7 @@ from quorate.programs.local_steps.planner import Workers
 
 _FREE = 1.02  # times the shortest step, up to which more bits are taken
 _BACKWARD = 2 / 3  # of a micro-batch's time
-_HEADERS = 100  # bytes of a short message's packet, and of its acknowledgement
+_HEADERS = 200  # bytes of a short message's packet, of its acknowledgement, and of its Huffman table
 _BUCKET_SECONDS = 1.5e-3  # of a worker's own calls
 _CPU_SECONDS = {EXACT: 3e-9, 8: 5e-9}  # for each weight; see `benchmarks.slow_links.coding_cost`
 _CPU_SECONDS_WITH_AXES = 15e-9
