@@ -25,7 +25,10 @@ DIVIDING = (
     " waits for the slowest worker"
 )
 NOT_DIVIDING = "each worker now computes whole steps, and they exchange their weight changes while they compute"
-NO_GAIN = "on these links, one machine without `federation=` would reach the same model sooner"
+NO_GAIN = (
+    "on these links, dividing the steps gains nothing. Each worker therefore makes all steps alone, with the same"
+    " batches, and the run takes about as long as on one machine"
+)
 MORE_PASSES = (
     "a step now takes a batch of each of {parties} parties and does the work of {gain:.1f} steps, so the run takes"
     " {passes:.1f} times as many batches as a script on the pooled data. If that script is close to overfitting, this"
@@ -125,6 +128,8 @@ class Party:
         """Those of all parties."""
         self.weight = 1.0
         """That of this party's gradients, relative to the mean weight."""
+        self.is_alone = False
+        """Whether each party computes the whole step from the same batches, so that no gradients need be sent."""
         self.coverage = 1.0
         """What its next gradients stand for; the workers that divide a step have a mean of 1 if none is missing."""
         self.keeps_rate = False

@@ -64,8 +64,8 @@ class Member:
     scale: float | None = None
     lacks_room: bool = False
 
-    def note_update(self, update: Update, now: float) -> None:
-        """Remember what a complete update says of the process."""
+    def note_update(self, update: Update, now: float, seconds: float) -> None:
+        """Remember what a complete update says of the process, given the seconds of its upload."""
         self.received = update.sequence
         self.has_ended = update.has_ended
         self.heard = now
@@ -77,7 +77,8 @@ class Member:
         self.scale = update.scale
         self.lacks_room = update.lacks_room
         self.step_seconds = update.step_seconds
-        self.delay = update.delay or self.delay
+        # Its result takes about as long as the upload, and the first update can't tell any delay.
+        self.delay = max(update.delay or self.delay, seconds)
 
     def describe_own_state(self) -> dict[str, object]:
         """Return the fields of a `State` that are for this process alone."""

@@ -567,6 +567,7 @@ class Total(_Header):
         members: With a count or a new roll, the names of the parties that are connected.
         seat: The party's number in a new roll, from 0.
         bits: Those of that roll's coded gradients, if it has any.
+        is_alone: Whether each worker makes the roll's further steps whole, and sends no gradients, since that is faster.
     """
 
     kind: Literal["total"] = "total"
@@ -594,6 +595,7 @@ class Total(_Header):
     best: float | None = None
     seat: Count = 0
     bits: Bits | None = None
+    is_alone: bool = False
 
 
 Header = Hello | Update | Upload | WantsModel | Farewell | Welcome | Result | Call | Question | Reply | Term | Total

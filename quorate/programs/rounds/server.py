@@ -450,7 +450,7 @@ class Server:
                 self._rule.add(worker, update, contributions, arrival.time, arrival.seconds)
         if self._chooser is not None and not update.has_ended:
             self._chooser.add(worker, update, arrival, self.record.pace)
-        member.note_update(update, arrival.time)
+        member.note_update(update, arrival.time, arrival.seconds)
         if update.passes and not self.record.is_over and not self._method.is_robust:
             self.record.passes = update.passes
         if update.cursor is not None and not self._method.is_robust:  # a liar could make others skip their data

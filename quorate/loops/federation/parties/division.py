@@ -47,7 +47,7 @@ class DivisionWatch:
         self.obstacle = ""
         """Why the workers must take whole steps instead."""
         self.lost_time = ""
-        """A comparison of the times, if one machine alone would be faster."""
+        """A comparison of the times, if one machine is faster. The workers then make the roll's steps alone."""
 
     def add(self, terms: Collection[Term], now: float) -> None:
         """Take the terms of a sum."""
@@ -60,7 +60,7 @@ class DivisionWatch:
         if not any(each.divides for each in terms):
             self.obstacle = "the script's steps can't be divided"
         alone = [each.whole_seconds for each in terms if each.whole_seconds]
-        if self._steps <= _UNTIMED or len(alone) < 2:  # a single worker may be the first of many
+        if self._steps <= _UNTIMED or self.lost_time or len(alone) < 2:  # a single worker may be the first of many
             return
         self._timed.append(_Timed(now - began, max(each.step_seconds for each in terms), min(alone)))
         if len(self._timed) >= _FEWEST:

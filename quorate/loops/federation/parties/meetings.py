@@ -527,6 +527,7 @@ class Meetings:
             self._needs_round = False
             self._round_called = now
         fields = {"calls_roll": calls_roll, "calls_round": is_due, "has_overflow": has_overflow, **place}
+        fields["is_alone"] = bool(self.division.lost_time)
         if found is None:
             self._answer(alike, {}, **fields)
         else:
@@ -548,7 +549,8 @@ class Meetings:
     def _is_round_due(self, step: int, now: float) -> bool:
         gap = step - self._host.record.step
         ended, seconds = self._round
-        return gap >= _LONGEST_GAP or (gap >= _SHORTEST_GAP and now - ended >= _STEPS_PER_ROUND * seconds)
+        is_overdue = gap >= _LONGEST_GAP and not self.division.lost_time  # on such a link, a round takes many steps
+        return is_overdue or (gap >= _SHORTEST_GAP and now - ended >= _STEPS_PER_ROUND * seconds)
 
     def _encode(self, term: Term, found: Sum) -> dict[str, Message]:
         """Return the tensors of a step's total; what rounding leaves out goes with the next one."""

@@ -40,6 +40,7 @@ class _Answer(NamedTuple):
     parties: int = 0
     numbers: Sequence[float] = ()
     has_overflow: bool = False
+    is_alone: bool = False
 
 
 def _read_numbers(total: Total, packet: Packet, template: Tensor) -> list[float]:
@@ -75,6 +76,8 @@ class ServerSums:
         self._bits: int | None = None
         self.seat: tuple[int, int] | None = None
         """This party's number in the last roll, and the size of that roll."""
+        self.gains_nothing = False
+        """Whether the server has found that the roll's steps are faster if each worker makes them alone."""
         self.members: set[str] = set()
         """The names of the parties, as the server has given them."""
         self._calls_roll = False
@@ -172,6 +175,7 @@ class ServerSums:
         self.position, seat = self.run(ask)
         if seat is not None:
             self.seat = (seat[0], seat[1])
+            self.gains_nothing = False
         return self.position is not None
 
     def ask_to_divide(self) -> bool:
@@ -238,12 +242,13 @@ class ServerSums:
             sums, self._values = terms.join(packets, parts, is_exact=spacing is None)
             if code is not None and values is not None:
                 self._values = code.decode(packets, values).float().mul_(first.parties)
-            return _Answer(first.clock, first.parties, sums.tolist())
+            return _Answer(first.clock, first.parties, sums.tolist(), is_alone=first.is_alone)
 
         answer = _Answer(*self.run(ask))
         self.position = answer.position
         if not answer.parties:
             return Summed(0, has_overflow=answer.has_overflow)
+        self.gains_nothing |= answer.is_alone
         summed, self._values = self._values, None
         if values is not None:
             if summed is None:  # the first process keeps the residual

@@ -11,13 +11,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from quorate.core.prng import Rand
 from quorate.exchange.named_buckets import bucket_layout
 from quorate.loops.federation.member.invitation import Invitation
 from quorate.loops.federation.parties.sums import CodedSums, Run, ServerSums
 from quorate.loops.federation.parties.terms import describe_terms, wants_exact
 from quorate.loops.federation.parties.validator import Validator
 from quorate.loops.federation.worker.connection import Connection
-from quorate.loops.parties.party import DIVIDING, OwnData, Party
+from quorate.loops.node.random_streams import seed_streams
+from quorate.loops.parties.party import DIVIDING, NO_GAIN, OwnData, Party
 from quorate.loops.parties.sums import OwnMetrics, Pooled
 from quorate.loops.step.gradients import Gradients
 from quorate.loops.step.gradients_view import GradientsView
@@ -151,6 +153,7 @@ class FederatedParty(ServerSums):
             self._has_begun_step = True
             if self.call_roll():
                 self._compare_clocks()
+                self._follow_verdict()
                 for shared in sharing.shared.values():
                     shared.restart()
         self._follow_division(number)
@@ -163,9 +166,28 @@ class FederatedParty(ServerSums):
         self.party.keeps_rate = division.gives_one_machine_step or self._connection.state.pace.divides
         self.party.coverage = 1.0
         if division.is_exact and self.seat is not None:
-            seat, parties = self.seat
-            division.seat = (seat + parties * team.rank, parties * team.size)
-            self.party.coverage = self.gradients.find_coverage(number, team.gather, parties * team.size)
+            division.seat = self._find_seat()
+            self.party.coverage = self.gradients.find_coverage(number, team.gather, division.seat[1])
+
+    def _find_seat(self) -> tuple[int, int]:
+        """Return this process's number among those that divide a step, and their number."""
+        seat, parties = (0, 1) if self.seat is None or self.party.is_alone else self.seat
+        return seat + parties * self._team.rank, parties * self._team.size
+
+    def _follow_verdict(self) -> None:
+        """Begin or end the steps that each worker makes alone.
+
+        With the same batches and random numbers, the workers keep the same model, which then need not be sent.
+        """
+        if self.party.is_alone == self.gains_nothing:
+            return
+        run = self._connection
+        self.party.is_alone = self.gains_nothing
+        self._script.division.seat = self._find_seat()
+        rand = Rand(run.settings.seed).fold("division", run.step, self._find_seat()[0])
+        seed_streams(rand.seed % (1 << 32), run.parts.parameters.device)
+        if self.party.is_alone:
+            self.party.log(f"step {run.step}: {NO_GAIN}")
 
     def list_rates(self) -> list[Sequence[float]]:
         """Return the learning rates of each optimizer's last update with shared gradients."""
@@ -174,6 +196,7 @@ class FederatedParty(ServerSums):
     def end_step(self) -> None:
         """Move the script's clock to that of the furthest parties, which is its own unless it has missed steps."""
         self._has_begun_step = False
+        self._follow_verdict()
         clock = self._script.clock
         if self.position is not None and clock.is_used:
             self.position += clock.gain

@@ -16,7 +16,7 @@ from quorate.loops.federation.parties.terms import VALUES
 from quorate.loops.federation.setup import Settings
 from quorate.programs.rounds.messages import InvalidMessage, Packet, Term, Total
 from quorate.programs.rounds.record import Record
-from tests.loops.federation.virtual import World
+from tests.loops.federation.virtual import Machine, World
 
 pytestmark = pytest.mark.integration
 SLOW = pytest.mark.slow
@@ -28,7 +28,7 @@ INPUTS = torch.randn(STEPS * COUNT, 8, 16, generator=_DRAWS) @ torch.randn(16, W
 TARGETS = (INPUTS @ torch.randn(WIDTH, WIDTH, generator=_DRAWS) / WIDTH**0.5).tanh()
 
 
-def train(distribute=None, pause=lambda: None, has_own_count=False):
+def train(distribute=None, pause=lambda: None, has_own_count=False, now=float):
     """Return the last weights and loss, and each step's batches and gradient."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
@@ -45,7 +45,7 @@ def train(distribute=None, pause=lambda: None, has_own_count=False):
             count += 1
             if (count if has_own_count else index + 1) % COUNT == 0:
                 length = float(nn.utils.clip_grad_norm_(model.parameters(), 1.0))
-                steps[index // COUNT] = SimpleNamespace(batches=batches, length=length)
+                steps[index // COUNT] = SimpleNamespace(batches=batches, length=length, time=now())
                 batches = []
                 optimizer.step()
                 optimizer.zero_grad()
@@ -67,7 +67,7 @@ def start(world, numbers=range(3), at=0.0, budget=1e5, program="auto", has_own_c
 
     def work(machine, federation):
         distribute = partial(quorate.distributed, program=program, federation=federation, workers=3, **settings)
-        return train(distribute, partial(machine.sleep, 1.0), has_own_count)
+        return train(distribute, partial(machine.sleep, 1.0), has_own_count, lambda: world.now)
 
     return [world.start(work, number, at, rate=budget * ENTRIES / 8 / COUNT) for number in numbers]
 
@@ -111,7 +111,7 @@ def test_synchronous_sgd_sends_about_the_bits_that_it_is_given(world):
     require_one_machines_quality(world.run())
     terms = [each for number, each in world.heard if not number and isinstance(each.header, Term)]
     sent = sum(each.count_bytes() for each in terms if each.header.step == 20)
-    assert 2 < 8 * sent / ENTRIES < 2.9
+    assert 1 < 8 * sent / ENTRIES < 2
 
 
 @pytest.mark.filterwarnings("ignore:.*only 2 of the 3 workers")
@@ -172,10 +172,56 @@ def test_auto_streams_whole_steps_if_they_cant_be_divided(world):
         assert {len(each.batches) for step, each in run.steps.items() if step > 16} == {COUNT}
 
 
-def test_auto_keeps_one_machines_model_on_a_link_that_gains_nothing_and_says_so(world):
-    start(world, budget=1)
-    require_one_machines_quality(world.run(until=1e4))
+@pytest.mark.parametrize(("budget", "settings"), [(1, {}), pytest.param(8, {"secure_aggregation": True}, marks=SLOW)])
+def test_on_a_link_that_gains_nothing_each_worker_makes_one_machines_steps_in_its_time(world, budget, settings):
+    start(world, budget=budget, **settings)
+    runs = world.run(until=1e4)
+    require_one_machines_quality(runs)
     assert sum("and one machine's 6 s" in each for each in world.lines) == 1
+    assert not world.problems
+    for step in range(12, STEPS):
+        assert all(each.steps[step].batches == train_alone().steps[step].batches for each in runs)
+    assert runs[0].steps[STEPS - 2].time - runs[0].steps[STEPS - 22].time < 1.1 * 20 * COUNT
+
+
+@pytest.mark.filterwarnings("ignore:`machine.world")  # in which the script's frame finds the server's model
+def test_workers_that_make_their_steps_alone_draw_the_same_random_numbers(world, monkeypatch):
+    pause = Machine._pause
+
+    def pause_with_own_generator(machine):
+        with torch.random.fork_rng():
+            pause(machine)
+
+    monkeypatch.setattr(Machine, "_pause", pause_with_own_generator)
+
+    def work(machine, federation):
+        model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout())
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        losses = []
+        with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3):
+            for index in quorate.split_work(range(14 * COUNT)):
+                machine.sleep(1.0)
+                loss = model(INPUTS[index]).square().mean()
+                loss.backward()
+                losses.append(loss.item())
+                if (index + 1) % COUNT == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return losses[-COUNT:]
+
+    for number in range(3):
+        world.start(work, number, rate=ENTRIES / 16 / COUNT)
+    first, *others = world.run(until=1e4)
+    assert others == [first, first]
+
+
+@SLOW
+def test_a_newcomer_joins_workers_that_make_their_steps_alone(world):
+    start(world, budget=2)
+    start(world, [3], at=190, budget=2)
+    runs = world.run(until=1e4)
+    assert all(torch.equal(each.weights, runs[0].weights) for each in runs)
+    assert runs[0].loss < 1.1 * train_alone().loss
 
 
 @SLOW
@@ -200,8 +246,9 @@ def change_terms(machine, change):
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        pytest.param(lambda content: content[:-1], "coded gradients that end too early", marks=SLOW),
-        (lambda content: torch.full_like(content, 0xFF), "NaN or huge values"),
+        pytest.param(lambda content: content[:-1], "coded gradients that can't be decompressed", marks=SLOW),
+        # The first block of vectors gets the scale NaN. It follows the flags and the one block of the exact numbers.
+        (lambda content: content.index_fill(0, torch.arange(19, 29), 0xFF), "NaN or huge values"),
     ],
 )
 def test_the_server_leaves_a_wrong_message_out_of_the_mean(world, change, problem):
