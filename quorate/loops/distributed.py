@@ -156,7 +156,7 @@ def distributed(
             learning rate rises; a lower limit takes longer, and may give a better model.
             `divide` says whether the workers divide the micro-batches of a step with `split_work`. By default, "auto"
             does so, unless the link is too slow. False forbids it. With "synchronous_sgd", True gives one machine's
-            model. `bits` lets that program code the gradients, with 2, 4, 8 or 32 bits for most of their entries.
+            model. `bits` lets that program code the gradients, with about 2, 4, 8 or 32 bits for each weight.
             `cut_batches=True` also allows the workers to cut the batches of a loop that does not accumulate.
             `already_divided=True` says that the script has divided its batch by the number of processes, as for DDP.
             `samples` says that this worker's data are its own, and how many rows they have. An epoch of `split_work` is

@@ -46,7 +46,7 @@ def ddp_hook(
 ) -> "DdpHook | CodedHook":
     """Return a hook that compresses DDP's gradients: `ddp_model.register_comm_hook(ddp_model, ddp_hook())`.
 
-    By default, it sends about 2.5 bits for each weight, and the optimizer and its rate stay as they are. If one rank's
+    By default, it sends 1.5 to 2 bits for each weight, and the optimizer and its rate stay as they are. If one rank's
     gradients are not finite, all become infinite. The hook has `state_dict` and `load_state_dict`.
 
     The model, as the first argument, gives codec states and errors the names of its parameters. It may be None.
@@ -58,7 +58,7 @@ def ddp_hook(
         weights: each worker's weight in the average, identical on all workers and summing to 1; None for equal weights.
         rand: the random stream of stochastic codecs.
         scaler: the script's `GradScaler`, which gets to see infinite gradients; None searches for one.
-        bits: those of the default code for most entries: 2, 4, 8 or 32. None: 2.
+        bits: those of the default code for each weight, roughly: 2, 4, 8 or 32. None: 2.
 
     Raises:
         QuorateError: if there is no such codec, or the collective can't overlap with itself; from the backward pass, a

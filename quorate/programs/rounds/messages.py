@@ -567,7 +567,7 @@ class Total(_Header):
         members: With a count or a new roll, the names of the parties that are connected.
         seat: The party's number in a new roll, from 0.
         bits: Those of that roll's coded gradients, if it has any.
-        is_alone: Whether each worker makes the roll's further steps whole, and sends no gradients, since that is faster.
+        is_alone: Whether each worker makes the roll's further steps whole, and sends no gradients.
     """
 
     kind: Literal["total"] = "total"
