@@ -493,7 +493,7 @@ class OptimizerLoop:
             self.record.has_shared = True
             self._share_gradients()
             return self._reads.view, state
-        if self._script.division.is_alone:
+        if self._script.division.is_alone or (self._script.division.gains_nothing and self._have_equal_gradients()):
             self._keep_whole_gradients()
             return self._reads.view, state
         if self.record.is_apart:
@@ -508,6 +508,15 @@ class OptimizerLoop:
         else:
             self._coded.run(bits, weights)
         return self._reads.view, state
+
+    def _have_equal_gradients(self) -> bool:
+        """Return whether all workers have computed the same, as in a first step that draws no random numbers."""
+        if self.equal.replicas is not self.everyone or self._machine is not None:
+            return False
+        view = self._reads.view
+        gradients = map(view.get_dense, range(len(view.parameters)))
+        lengths = [0.0 if each is None else float(torch.linalg.vector_norm(each)) for each in gradients]
+        return not self.everyone.find_different([torch.tensor(lengths, dtype=torch.float64, device="cpu")])
 
     def _keep_whole_gradients(self) -> None:
         """Send nothing to the other workers, since this one has computed the whole step."""

@@ -327,7 +327,7 @@ def case_one_process_computes_what_the_ranks_decode(folder):
     parameters = list(model.parameters())
     optimizer = torch.optim.SGD(parameters, 0.1)
     twin = build()
-    coded = CodedMean(parameters, size, 1, order=[5, 4, 3, 2, 1, 0])
+    coded = CodedMean(parameters, size, 2, order=[5, 4, 3, 2, 1, 0])
     with quorate.distributed(model, optimizer, bits=2):
         for step in range(6):
             twin.load_state_dict(model.state_dict())

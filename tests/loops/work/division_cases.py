@@ -77,7 +77,7 @@ def set_link(patch, bits):
 
 
 def set_useless_link(patch):
-    """Let `auto` find a link that gains nothing. Its first step is exact, so that all weights can be compared."""
+    """Let `auto` find a link that gains nothing. The first step of nodes is exact, so that weights can be compared."""
     set_link(patch, 1e-3)
     patch.setattr(choice, "LEAST_BITS", 32)
 
@@ -122,7 +122,7 @@ def case_whole_steps_without_an_exchange_give_one_machines_weights_and_rates(fol
         if habits.clips == "each batch" or habits.cadence == "from zero":
             continue  # the first read of the gradients follows a single batch, so the first steps are local ones
         with name_case(f"seed {seed}: {habits}") as patch:
-            set_useless_link(patch)
+            set_link(patch, 1e-3)
             run = run_script(habits, partial(quorate.distributed, program="auto"))
             require_one_machines_model(run_script(habits), run)
 
