@@ -17,7 +17,8 @@ cores. On the faster links, a round trip takes 0.4 ms, and a step 6.4 s.
 Rows marked "whole runs" have the time and the model of whole runs on the emulated links. For the others, a run that
 stops after 18 to 24 steps gives the plan, the time of the start and the end, and the time of a step. The model of that
 plan comes from one process, which codes and averages the gradients as eight would. It uses a plain loop in place of a
-`Trainer`, and so does the one machine beside it. A plan with exact gradients has one machine's model.
+`Trainer`, and so does the one machine beside it. Exact gradients, and steps that each worker makes alone, have one
+machine's model.
 
 The rivals divide each step's micro-batches among the ranks, with PyTorch alone and the same padding. DDP has one
 machine's model, in float32 and nearly so in float16. PowerSGD is tried with ranks of 2 and 8, and with the script's
@@ -112,6 +113,11 @@ class Outcome(NamedTuple):
     timed: Result
 
 
+def _is_alone(plan: dict[str, Any]) -> bool:
+    """Return whether the workers have made their steps alone, which leaves the script's own plan in the summary."""
+    return plan["name"] == "auto"
+
+
 class Bench:
     """The runs of one workload at one rate. All rates share the short runs that give the times."""
 
@@ -169,7 +175,7 @@ class Bench:
         summary = read_summary(timed)
         plan = summary["plan"]
         is_divided = plan["name"] == "synchronous_sgd" and plan.get("divide") and not plan.get("codec")
-        if is_divided and not case.nodes:
+        if (is_divided or _is_alone(plan)) and not case.nodes:
             jobs = self.list_coded(plan.get("bits") or EXACT, summary["workers"])
             steps = self._steps
             alone = self.loop
@@ -255,6 +261,8 @@ def _find_mean(values: Sequence[float]) -> float:
 
 def _describe_plan(summary: dict[str, Any]) -> str:
     plan = summary["plan"]
+    if _is_alone(plan):
+        return "each alone"
     words = [f"bits={plan['bits']}" if plan.get("bits") else plan["name"]]
     if summary["workers"] != _WORKERS:
         words.append(f"workers={summary['workers']}")

@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from itertools import count, takewhile, zip_longest
 from math import inf
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any, NamedTuple
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
@@ -39,12 +39,14 @@ class Outcome(NamedTuple):
 
     Args:
         seconds: Its time within the `with`.
+        step_seconds: The time of a usual step. A longer run takes that much more for each further one.
         loss: The mean training loss of the last tenth of its steps.
     """
 
     machines: int
     seconds: float
     steps: int
+    step_seconds: float
     loss: float
 
 
@@ -53,11 +55,13 @@ class Rehearsal(NamedTuple):
 
     Args:
         plan: That of the machines, as in the `summary` of `quorate.distributed`.
+        is_alone: Whether each machine would make all steps alone.
     """
 
     plain: Outcome
     expected: Outcome
     plan: Mapping[str, Any] | None
+    is_alone: bool = False
 
     @property
     def speed_up(self) -> float:
@@ -67,15 +71,18 @@ class Rehearsal(NamedTuple):
     def to_json(self) -> dict[str, Any]:
         """Return all figures."""
         outcomes = {"plain": self.plain._asdict(), "expected": self.expected._asdict()}
-        return {**outcomes, "speed_up": self.speed_up, "plan": self.plan}
+        return {**outcomes, "speed_up": self.speed_up, "plan": self.plan, "is_alone": self.is_alone}
 
     def describe(self) -> str:
         """Return a table of both outcomes, the plan, and the speed-up."""
-        lines = [f"{'':24}{'time':>10}{'steps':>9}{'training loss':>16}"]
+        lines = [f"{'':24}{'time':>10}{'steps':>9}{'usual step':>12}{'training loss':>16}"]
         rows = {"1 machine, measured": self.plain, f"{self.expected.machines} machines, expected": self.expected}
         for name, each in rows.items():
-            lines.append(f"{name:24}{format_seconds(each.seconds):>10}{each.steps:>9}{units.plain(each.loss):>16}")
+            times = f"{format_seconds(each.seconds):>10}{each.steps:>9}{format_seconds(each.step_seconds):>12}"
+            lines.append(f"{name:24}{times}{units.plain(each.loss):>16}")
         lines.append(f"plan: {json.dumps(self.plan)}")
+        if self.is_alone:
+            lines.append("on this link, dividing the steps gains nothing, so each machine would make all steps alone")
         verdict = f"expected speed-up: {self.speed_up:.2f}"
         if self.speed_up < 1:
             verdict += "; one machine is faster"
@@ -151,9 +158,10 @@ def _combine(recording: Recording, machines: int) -> Rehearsal:
         )
     steps = list(map(max, zip_longest(*(each.step_seconds for each in workers), fillvalue=0.0)))
     seconds = sum(steps) + max(each.other_seconds for each in workers) + plain.other_seconds
-    expected = Outcome(machines, seconds, len(steps), fmean(each.loss for each in workers))
+    expected = Outcome(machines, seconds, len(steps), median(steps), fmean(each.loss for each in workers))
     plan = json.loads(recording.summary_path.read_text())["plan"]
-    return Rehearsal(Outcome(1, plain.seconds, plain.steps, plain.loss), expected, plan)
+    measured = Outcome(1, plain.seconds, plain.steps, plain.step_seconds, plain.loss)
+    return Rehearsal(measured, expected, plan, workers[0].is_alone)
 
 
 def _run_workers(command: Sequence[str], folder: Path, size: int) -> None:

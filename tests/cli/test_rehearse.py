@@ -96,7 +96,13 @@ def find_plain_loss(monkeypatch, script, count, steps):
 def test_exact_gradients_give_the_plain_loss_and_take_the_time_of_their_bytes(rehearse, monkeypatch, script, count):
     loop = rehearse(64, count, 20, {"program": "synchronous_sgd", "divide": True})
     loss = find_plain_loss(monkeypatch, script, count, 20)
-    assert loop["plain"] == {"machines": 1, "seconds": 23_000, "steps": 20, "loss": pytest.approx(loss)}
+    assert loop["plain"] == {
+        "machines": 1,
+        "seconds": 23_000,
+        "steps": 20,
+        "step_seconds": STEP,
+        "loss": pytest.approx(loss),
+    }
     assert loop["plan"] == {"name": "synchronous_sgd", "divide": True}
     assert loop["expected"]["steps"] == 20
     assert loop["expected"]["loss"] == pytest.approx(loss, rel=1e-4)
@@ -112,9 +118,9 @@ def test_auto_chooses_for_the_given_link_and_not_for_loopback(rehearse):
     assert loop["plan"] == {"name": "synchronous_sgd", "divide": True, "bits": 2}
     assert loop["expected"]["loss"] == pytest.approx(loop["plain"]["loss"], rel=0.1)
     assert loop["expected"]["loss"] != pytest.approx(loop["plain"]["loss"], rel=1e-4)
-    # Between 2 and 3 of the 12 bits are sent, at most a sixth of a step early. Six steps take 6 bits at most.
+    # Between 1.5 and 3 of the 12 bits are sent, at most a twelfth of a step early. Six steps take 6 bits at most.
     computing = VALIDATION + 20.5 * STEP
-    assert computing + 40 * (2 / 12 - 1 / 12) * STEP < loop["expected"]["seconds"] < computing + 15 * STEP
+    assert computing + 40 * (1.5 / 12 - 1 / 12) * STEP < loop["expected"]["seconds"] < computing + 15 * STEP
 
 
 @pytest.mark.processes
@@ -122,6 +128,8 @@ def test_auto_chooses_for_the_given_link_and_not_for_loopback(rehearse):
 def test_a_link_that_gains_nothing_gives_one_machines_loss_in_about_its_time(rehearse):
     loop = rehearse(2, 4, 40, {"program": "auto"})
     assert loop["expected"]["loss"] == pytest.approx(loop["plain"]["loss"], rel=0.02)
+    assert loop["is_alone"]
+    assert loop["expected"]["step_seconds"] == pytest.approx(STEP)
     assert 0.85 < loop["speed_up"] < 1
 
 
@@ -170,11 +178,13 @@ def test_a_link_is_read_in_bytes_and_seconds(rate):
 
 
 def test_the_table_has_both_runs_and_qualifies_the_speed_up_of_fewer_steps():
-    text = Rehearsal(Outcome(1, 100.0, 600, 0.25), Outcome(8, 25.0, 140, 0.5), {"name": "streaming_sgd"}).describe()
+    text = Rehearsal(
+        Outcome(1, 100.0, 600, 0.15, 0.25), Outcome(8, 25.0, 140, 0.16, 0.5), {"name": "streaming_sgd"}
+    ).describe()
     assert [" ".join(each.split()) for each in text.splitlines()] == [
-        "time steps training loss",
-        "1 machine, measured 100 s 600 0.25",
-        "8 machines, expected 25 s 140 0.5",
+        "time steps usual step training loss",
+        "1 machine, measured 100 s 600 0.15 s 0.25",
+        "8 machines, expected 25 s 140 0.16 s 0.5",
         'plan: {"name": "streaming_sgd"}',
         "expected speed-up: 4.00 at most, since fewer steps may give a worse model; compare the losses",
     ]

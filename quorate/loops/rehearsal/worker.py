@@ -31,12 +31,14 @@ class WorkerRun(NamedTuple):
         step_seconds: Those of each step.
         other_seconds: Those of the start and the end, without `PlainRun.other_seconds`.
         loaded_steps: As in a `PlainRun`.
+        is_alone: Whether it has made its last steps alone, since dividing them would gain nothing.
     """
 
     step_seconds: list[float]
     other_seconds: float
     loaded_steps: int
     loss: float
+    is_alone: bool = False
 
 
 class _Step(NamedTuple):
@@ -141,7 +143,8 @@ class WorkerRecorder:
         has_updated = self._work.script.clock.made > self._made  # a short last group may have got no update
         made = len(steps) - (not has_updated)
         other_seconds = start + backlog + sum(seconds[made:])
-        return WorkerRun(seconds[:made], other_seconds, self._loaded_steps, self._losses.average_last(made))
+        loss = self._losses.average_last(made)
+        return WorkerRun(seconds[:made], other_seconds, self._loaded_steps, loss, self._work.script.division.is_alone)
 
     def _forecast_coded(self, bits: int, traffic: Traffic, backward: float) -> float:
         """Return the time of coded gradients, by their real length, which differs at first and with sparse rows."""

@@ -108,7 +108,7 @@ class TimeReport:
         if made < made_before + _WARM_UP:
             return
         seconds = (self._processes.now() - began) / (made - made_before)
-        duration = describe_duration(seconds, self._clock.outlook, saves_steps=self.may_gain)
+        duration = describe_duration(seconds, self._clock.outlook, saves_steps=self.may_gain and self._share == 1)
         self._processes.log(f"step {self._processes.get_step()}: a step takes {duration}")
         self._clock.outlook.was_timed = True
 
