@@ -40,7 +40,7 @@ class Padding:
         weights = [each for each in multiplied if each.requires_grad]
         total = sum(each.numel() for each in weights)
         # The backward pass computes twice as much as the forward pass, but only as much in a frozen layer.
-        self._over_forward = 2 + total / sum(each.numel() for each in multiplied)
+        self._over_forward = 2 + total / max(1, sum(each.numel() for each in multiplied))
         for each in weights if seconds else ():
             each.register_hook(partial(self._sleep, 2 / 3 * each.numel() / total))
 
