@@ -15,7 +15,7 @@ takes 20 ms, and a step 1.6 s; it takes 3.2 s for `words` and `adapters`, and 6.
 cores. On the faster links, a round trip takes 0.4 ms, and a step 6.4 s.
 
 Rows marked "whole runs" have the time and the model of whole runs on the emulated links. For the others, a run that
-stops after 18 to 24 steps gives the plan, the time of the start and the end, and the time of a step. The model of that
+stops after 14 to 24 steps gives the plan, the time of the start and the end, and the time of a step. The model of that
 plan comes from one process, which codes and averages the gradients as eight would. It uses a plain loop in place of a
 `Trainer`, and so does the one machine beside it. Exact gradients, and steps that each worker makes alone, have one
 machine's model.

@@ -15,6 +15,8 @@ limit is the largest such change that is still [as good](../benchmarks.md#as-goo
 alone can do. A change is a mean of three seeds, with their range. The first table also counts the clear failures: the
 workloads that end worse than one machine does with only 80 % of its steps.
 
+The rows with 0.1 times the rate have one seed on eight machines, and three on one.
+
 The table of constants switches off one constant of the rule at a time, on the workload that needs it. It shows the
 change of the metric and the saving of steps, first with the constant and then without. Only real processes with
 `"synchronous_sgd"` use `averaged_power`, so its row was measured on those. All rows but that of `caution` were

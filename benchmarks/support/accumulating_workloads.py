@@ -4,7 +4,10 @@ A lower `metric` is better.
 
 Reading: Each rate is the best of two to five on one machine, a factor of two apart. For `photos` and `letters`, that is
 the highest one that was tried. Only `cautious` has a rate far below its best. The code for gradients was designed with
-the first seven workloads. `halves`, `words`, `verses` and `adapters` were first run with it after its design was fixed.
+the first seven workloads, and its rounding was chosen on `cautious`, `letters`, `noise`, `verses` and `halves`. To test
+it, `spelling`, `denoiser`, `ranking` and `flow` of the panel accumulated eight micro-batches, for 30 % of their steps
+(`divided_steps --case quality --share 0.3 --workload ...`). All were as good with three seeds, at their own rates and
+at a tenth, and one machine needed at least 97 % of its steps for their metrics.
 The script that trains them is `benchmarks/support/accumulating_script.py`.
 """
 
