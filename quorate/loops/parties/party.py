@@ -128,8 +128,6 @@ class Party:
         """Those of all parties."""
         self.weight = 1.0
         """That of this party's gradients, relative to the mean weight."""
-        self.is_alone = False
-        """Whether each party computes the whole step from the same batches, so that no gradients need be sent."""
         self.coverage = 1.0
         """What its next gradients stand for; the workers that divide a step have a mean of 1 if none is missing."""
         self.keeps_rate = False

@@ -212,10 +212,7 @@ class SharedGradients:
         relative = self._weights.compare(density)
         sample = own[:: self._stride].clone()
         parts = self._describe(relative)
-        if party.is_alone:
-            summed = party.sums.add(f"gradients {self._number}", torch.cat(parts), None, 0.0, is_fault, is_scaled)
-            summed = summed._replace(values=own.zero_() if is_fault else own.mul_(summed.parties))
-        elif self._code is None:
+        if self._code is None:
             summed = self._add_rounded(torch.cat(parts), own, party.weight * relative, is_fault, is_scaled)
         else:
             summed = self._code.add(f"gradients {self._number}", torch.cat(parts), own, is_fault, is_scaled)

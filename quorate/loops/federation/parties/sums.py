@@ -78,6 +78,8 @@ class ServerSums:
         """This party's number in the last roll, and the size of that roll."""
         self.gains_nothing = False
         """Whether the server has found that the roll's steps are faster if each worker makes them alone."""
+        self.is_alone = False
+        """Whether they make the present step so. Their values are then equal, and need not be sent."""
         self.members: set[str] = set()
         """The names of the parties, as the server has given them."""
         self._calls_roll = False
@@ -205,6 +207,11 @@ class ServerSums:
     ) -> Summed:
         """See `Sums`. A term whose total is lost is not sent again, since two sums might then differ by it alone."""
         is_fault |= not numbers.abs().max() <= terms.LARGEST_NUMBER
+        kept = None
+        if self.is_alone and values is not None:
+            kept = (values.zero_() if is_fault else values).to(torch.float32, copy=True)
+            values.zero_()  # nothing of them is left out
+            values = code = None
         # A key holder's reply would wait behind its further parts, so masked terms gain nothing from them.
         parts = [terms.Part(numbers, values)] if self.hides_weights else terms.split(numbers, values)
         if code is not None:
@@ -254,6 +261,9 @@ class ServerSums:
             if summed is None:  # the first process keeps the residual
                 summed = torch.zeros_like(values.zero_(), dtype=torch.float32)
             self._team.follow_tensors([summed])
+        elif kept is not None:
+            summed = kept.mul_(answer.parties)
+            self._team.follow_tensors([summed])  # only the first process's values have the weight that it has sent
         sums = torch.tensor(answer.numbers, dtype=torch.float64, device="cpu")
         return Summed(answer.parties, sums, summed)
 

@@ -171,7 +171,7 @@ class FederatedParty(ServerSums):
 
     def _find_seat(self) -> tuple[int, int]:
         """Return this process's number among those that divide a step, and their number."""
-        seat, parties = (0, 1) if self.seat is None or self.party.is_alone else self.seat
+        seat, parties = (0, 1) if self.seat is None or self.is_alone else self.seat
         return seat + parties * self._team.rank, parties * self._team.size
 
     def _follow_verdict(self) -> None:
@@ -179,14 +179,14 @@ class FederatedParty(ServerSums):
 
         With the same batches and random numbers, the workers keep the same model, which then need not be sent.
         """
-        if self.party.is_alone == self.gains_nothing:
+        if self.is_alone == self.gains_nothing:
             return
         run = self._connection
-        self.party.is_alone = self.gains_nothing
+        self.is_alone = self.gains_nothing
         self._script.division.seat = self._find_seat()
         rand = Rand(run.settings.seed).fold("division", run.step, self._find_seat()[0])
         seed_streams(rand.seed % (1 << 32), run.parts.parameters.device)
-        if self.party.is_alone:
+        if self.is_alone:
             self.party.log(f"step {run.step}: {NO_GAIN}")
 
     def list_rates(self) -> list[Sequence[float]]:
