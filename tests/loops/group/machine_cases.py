@@ -25,7 +25,8 @@ from tests.gpu import plain
 from tests.integrations.launch import run_cases
 from tests.loops.transports import gather, join, on_slow_link
 from tests.loops.work import accumulating_scripts as accumulating
-from tests.loops.work.division_cases import set_link, set_useless_link
+from tests.loops.work.division_cases import set_useless_link
+from tests.loops.work.drawn_cases import set_link
 from tests.programs.plain_streaming import train_plainly
 
 LAYOUTS = ([[0, 1], [2, 3]], [[0, 2, 3], [1]], [[0], [1, 2], [3]])

@@ -31,7 +31,8 @@ from quorate.loops.group.machine_mesh import make_machine_mesh
 from tests.integrations.launch import run_cases
 from tests.loops.group.machine_cases import place_on
 from tests.loops.transports import gather, on_slow_link
-from tests.loops.work.division_cases import set_link, set_useless_link
+from tests.loops.work.division_cases import set_useless_link
+from tests.loops.work.drawn_cases import set_link
 from tests.loops.work.scripts import STREAM
 
 ROWS = 320

@@ -29,7 +29,7 @@ from tests.loops.work.accumulating_scripts import (
     run_script,
     run_text,
 )
-from tests.loops.work.drawn_cases import name_case
+from tests.loops.work.drawn_cases import name_case, set_link
 
 EXACT = partial(quorate.distributed, divide=True)
 MEASURE = choice.Chooser._measure
@@ -55,25 +55,6 @@ def run_with_log(text, distribute):
     with redirect_stderr(io.StringIO()) as output:
         run = run_text(text, distribute)
     return run, gather(output.getvalue())[0]
-
-
-def set_link(patch, bits):
-    """Let `auto` find steps of a second, and a link with a budget."""
-
-    async def measure_links(node, training, timings):
-        return timings.with_links(0.0, 8 / bits / training.layout.numel)
-
-    async def measure(chooser, *_):
-        size = chooser.node.size
-        return await measure_links(None, chooser.training, choice.Timings((chooser.total / size,) * size, size))
-
-    async def skip_trials(*_):
-        pass
-
-    patch.setattr(choice, "measure_links", measure_links)
-    patch.setattr(choice.Chooser, "_measure", measure)
-    patch.setattr(choice.Forecaster, "time_exchanges", skip_trials)
-    patch.setattr("quorate.loops.work.step_times.StepTimes.fixed_share", 0.0)
 
 
 def set_useless_link(patch):
