@@ -6,7 +6,7 @@ import ast
 
 from sources import find, statements
 
-_EMPTY = {"dict()": "{}", "list()": "[]", "MappingProxyType({})": "{}"}
+_SHOWN_AS = {"dict()": "{}", "list()": "[]", "MappingProxyType({})": "{}", "_UNSET": "..."}
 
 
 def is_argument(value: ast.expr | None) -> bool:
@@ -28,7 +28,7 @@ def unwrap_field(value: ast.expr | None) -> ast.expr | None:
 def format_default(value: ast.expr, module: str) -> str:
     """Return a default as source code, with the values of the module's constants in place of their names."""
     text = ast.unparse(_resolve_constants(value, module)).replace("'", '"')
-    return _EMPTY.get(text, text)
+    return _SHOWN_AS.get(text, text)
 
 
 def _field_options(value: ast.expr | None) -> dict[str | None, ast.expr] | None:

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from functools import partial, wraps
 from numbers import Real
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -22,7 +22,10 @@ from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
 from quorate.core.log import print_event
 from quorate.engines.processes.same_on_all import require_same
+from quorate.exchange.aggregators import Aggregator
 from quorate.exchange.codecs import Codec
+from quorate.exchange.collectives import Collective
+from quorate.exchange.sparse_collectives import SparseCollective
 from quorate.loops.division_settings import NAMES, DivisionSettings, read_division
 from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.loops.group.machine_mesh import list_machines
@@ -33,6 +36,7 @@ from quorate.loops.node.replicas import Replicas
 from quorate.loops.node.team import Team
 from quorate.loops.parties.metrics import pool_within
 from quorate.loops.parties.party import read_own_data
+from quorate.loops.privacy.guarantee import DifferentialPrivacy
 from quorate.loops.protection_hints import suggest_protection
 from quorate.loops.rehearsal.recording import find_recording
 from quorate.loops.script.meshes import find_mesh, require_fully_sharded
@@ -42,6 +46,11 @@ from quorate.loops.script_warnings import warn_in_script
 from quorate.loops.settings import LoopSettings, _count_processes
 from quorate.loops.summary import find_summary_path, write_summary
 from quorate.loops.work.work import Work
+from quorate.training.outer_optimizers import OuterOptimizer
+from quorate.training.sync_periods import Period
+
+_UNSET: Any = ...
+"""The default of a setting that is passed on only if it is given. None is a value, as in `outlier_ratio=None`."""
 
 
 def _warn_unless_entered[**P, C](function: Callable[P, C]) -> Callable[P, C]:
@@ -113,6 +122,42 @@ def distributed(
     scaler: Any = None,
     audited: Any = None,
     summary: str | os.PathLike[str] | None = None,
+    steps: int | None = _UNSET,
+    max_gain: float | None = _UNSET,
+    divide: bool | None = _UNSET,
+    cut_batches: bool = _UNSET,
+    already_divided: bool = _UNSET,
+    bits: int | None = _UNSET,
+    samples: int | None = _UNSET,
+    weighting: Literal["samples", "equal"] = _UNSET,
+    seed: int = _UNSET,
+    period: int | str | Mapping[str, Any] | Period = _UNSET,
+    overlap: int | None = _UNSET,
+    fragments: int = _UNSET,
+    interval: int = _UNSET,
+    lookahead: float = _UNSET,
+    adaptive_rate: bool = _UNSET,
+    scatter: bool = _UNSET,
+    outer_optimizer: str | Mapping[str, Any] | OuterOptimizer = _UNSET,
+    merge: Literal["blend", "keep_progress"] = _UNSET,
+    keep: float = _UNSET,
+    finish_rounds: bool = _UNSET,
+    load_balancing: bool = _UNSET,
+    offload: bool | None = _UNSET,
+    aggregator: str | Mapping[str, Any] | Aggregator = _UNSET,
+    pre_aggregator: str | Mapping[str, Any] | Sequence[str | Mapping[str, Any]] = _UNSET,
+    collective: str | Mapping[str, Any] | Collective = _UNSET,
+    sparse_collective: str | Mapping[str, Any] | SparseCollective = _UNSET,
+    workers: int = _UNSET,
+    run: str | None = _UNSET,
+    downlink: str | Mapping[str, Any] | Sequence[str | Mapping[str, Any]] | None = _UNSET,
+    outlier_ratio: float | None = _UNSET,
+    secure_aggregation: bool = _UNSET,
+    members: Sequence[str] | None = _UNSET,
+    privacy: DifferentialPrivacy | None = _UNSET,
+    audits: float = _UNSET,
+    auditor: Mapping[str, Any] | None = _UNSET,
+    tolerance: float = _UNSET,
     **settings: Any,
 ) -> Iterator[Loop | None]:
     """Distribute the enclosed training loop over all processes that torchrun or a framework has started.
@@ -120,6 +165,10 @@ def distributed(
     A process group that exists is used and stays alive. Otherwise one is made for the context, and processes with equal
     seeds draw different random numbers within it, so that each shuffles the data in an order of its own. See
     `DistributedLoop`, also named `quorate.Driven`, for what a loop may do, and for checkpoints.
+
+    An argument with the default `...` is a setting. If you leave it out, it has the value in the program's table, or
+    else the default that is given below. A program refuses the settings that it does not have. A component, such as an
+    aggregator, is given by its name or table as in recipes, or, in a process group, as an object.
 
     Args:
         model: The model, which may be wrapped in `DistributedDataParallel`, compiled, or sharded by FSDP2 in each node.
@@ -149,24 +198,70 @@ def distributed(
         summary: A file to which the first process writes the run's plan and figures as JSON when the loop has ended.
             Pass its "plan" as `program` to repeat the run without any measuring. None: the file that the environment
             variable QUORATE_SUMMARY names, if any.
-        settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
-            `aggregator="median"`, `seed=1`. `period` may be a number of steps. `steps` is the length of the loop:
-            the workers average after that step, so the script's last validation and save see the final model.
-            `max_gain` limits the steps of one machine that a step with `split_work` counts for, and so how far the
-            learning rate rises; a lower limit takes longer, and may give a better model.
-            `divide` says whether the workers divide the micro-batches of a step with `split_work`. By default, "auto"
-            does so, unless the link is too slow. False forbids it. With "synchronous_sgd", True gives one machine's
-            model. `bits` lets that program code the gradients, with about 2, 4, 8 or 32 bits for each weight.
-            `cut_batches=True` also allows the workers to cut the batches of a loop that does not accumulate.
-            `already_divided=True` says that the script has divided its batch by the number of processes, as for DDP.
-            `samples` says that this worker's data are its own, and how many rows they have. An epoch of `split_work` is
-            then one over all workers' data, and each row counts equally, unless `weighting` is "equal". With "auto",
-            the workers share their gradients until they have found their data alike; `codec="identity"` leaves these
-            unrounded. A batch then counts by its loss's denominator; see `quorate.set_denominator`.
-            With `secure_aggregation=True`, the server of a federation reads only sums of at least three workers.
-            With `privacy=quorate.DifferentialPrivacy(epsilon=3, delta=1e-5)` and `samples`, the parties of a federation
-            run DP-SGD on their pooled rows, under these masks.
-            With `run="NAME"`, a worker joins only a server whose --out has that name.
+        steps: The length of the loop, in one machine's steps. The workers average after that step, so the script's
+            last validation and save see the final model. A federation's run ends there. Default: unknown.
+        max_gain: The most steps of one machine that a step with `split_work` counts for. It limits how far the
+            learning rate rises; a lower limit takes longer, and may give a better model. Default: no limit.
+        divide: Whether the workers divide the micro-batches of a step with `split_work`. By default, "auto" does so,
+            unless the link is too slow. With "synchronous_sgd", True gives one machine's model.
+        cut_batches: Whether the workers may also cut the batches of a loop that does not accumulate. Default: False.
+        already_divided: Whether the script has divided its batch by the number of processes, as for DDP.
+            Default: False.
+        bits: For "synchronous_sgd", the approximate bits for each weight of coded gradients: 2, 4, 8 or 32.
+            Default: the gradients are not coded.
+        samples: The number of this worker's rows, if its data are its own. An epoch of `split_work` is then one over
+            all workers' data. With "auto", the workers share their gradients until they have found their data alike;
+            `codec="identity"` leaves these unrounded. A batch then counts by its loss's denominator; see
+            `quorate.set_denominator`.
+        weighting: What counts equally in an average: each row ("samples", the default), or each worker ("equal"). In
+            a process group, it needs `samples`.
+        seed: The seed of Quorate's own random numbers, such as those of a codec. Default: 0.
+        period: For "local_sgd" and "diloco", the steps between two synchronisations. A process group needs it, and
+            also takes a component, such as an adaptive period. Default in a federation: 50.
+        overlap: For "local_sgd", "diloco" and "streaming_sgd", the steps between sending an update and merging the
+            result. Default: 0, or 1 for "streaming_sgd"; in a federation, a result is merged when it arrives.
+        fragments: The number of parts of the model that are sent in turn. Default: 4 for "streaming_sgd", and 1 for
+            "diloco".
+        interval: For "streaming_sgd", the steps between two rounds. Default: 1.
+        lookahead: For "streaming_sgd", the steps by which gradients are computed ahead of the model. 1 suits Adam, and
+            the default, 0, an optimizer without momentum.
+        adaptive_rate: Whether "streaming_sgd" raises the learning rate by a factor that it measures. Default: False.
+        scatter: Whether each worker of "streaming_sgd" in a process group averages one shard of a fragment. That sends
+            less with three or more workers. Default: False.
+        outer_optimizer: For "diloco", the component that applies the averaged update, such as
+            `{"name": "momentum", "lr": 0.5}`. Default: "momentum".
+        merge: For "diloco", how much of a worker's progress during the overlap stays: the fraction `keep` ("blend"),
+            or all of it ("keep_progress"). Default: "blend"; in a federation, "keep_progress".
+        keep: With `merge="blend"`, the fraction of its own parameters that a worker keeps. Default: 0.5.
+        finish_rounds: Whether "diloco" applies the updates in transit at the loop's end, instead of averaging the
+            models. It needs "keep_progress". Default: False; a federation always does.
+        load_balancing: Whether `quorate.split_batches` gives faster processes larger slices, as it always does with
+            "auto". Only for a process group. Default: False.
+        offload: Whether local steps keep their copies of the model in host memory, and not on the GPU. By default, a
+            process group keeps them on the GPU, and a federation's worker decides by its free memory.
+        aggregator: The component that combines the workers' updates, such as "median". Default: "mean".
+        pre_aggregator: The name or table of a component that changes the updates before the aggregator, such as
+            "bucketing", or a list of them. Default: none.
+        collective: The component for the all-reduce of a process group. Default: "backend", that of PyTorch.
+        sparse_collective: The component that sums the sparse messages of a process group. Default: "gather".
+        workers: The number of workers for which a federation waits before it begins. Default: 1, or 3 with
+            `secure_aggregation`.
+        run: The name of the only run that this worker of a federation may join: the last part of the server's --out.
+        downlink: The codec of the changes that a federation's server sends. Default: the same as `codec`.
+        outlier_ratio: The factor above the usual size at which a federation's server leaves out an update. None turns
+            that check off. Default: 10.
+        secure_aggregation: Whether masks let a federation's server read only sums of at least three workers.
+            Default: False, or True with `privacy`.
+        members: With `secure_aggregation`, the public keys of all workers, so that the server can't add fake ones.
+        privacy: The guarantee with which the parties of a federation run DP-SGD on their pooled rows, such as
+            `quorate.DifferentialPrivacy(epsilon=3, delta=1e-5)`. It needs `samples`.
+        audits: The probability that a federation's auditor replays an update. It needs `auditor` and `audited`.
+            Default: 0.
+        auditor: The auditor's name and public key, as in `{"name": "lab", "key": KEY}`.
+        tolerance: The fraction by which an update may differ from its replay, for machines that round differently.
+            Default: 0.
+        settings: The settings of your own program function, and those of other built-in programs, as in recipes: for
+            example, the `topology` of "gossip".
 
     Yields:
         The `Loop`; None in a single process without a process group or a federation, where the loop runs as it is.
@@ -187,6 +282,8 @@ def distributed(
         >>> round(model(torch.ones(1)).item(), 2)
         3.0
     """
+    passed = locals()
+    settings |= {name: passed[name] for name in _NAMED_SETTINGS if passed[name] is not _UNSET}
     if audited is not None:
         if federation is None:
             raise QuorateError("`audited` needs a server that draws the audits", 'federation="invitation.json"')
@@ -223,12 +320,10 @@ def distributed(
             from quorate.loops.federation.worker.loop import FederatedLoop
 
             team, inner = stack.enter_context(_form_team(model, optimizer, device, timeout))
-            offload = settings.get("offload")
-            run = settings.get("run")
             own = read_own_data(settings.get("samples"), chosen.weighting)
-            privacy = settings.get("privacy")
-            arguments = (federation, team, timeout or _TIMEOUT, objects, offload, audited, run, own, inner, privacy)
-            loop = stack.enter_context(FederatedLoop(model, optimizer, chosen, *arguments))
+            arguments = (federation, team, timeout or _TIMEOUT, objects, settings.get("offload"), audited)
+            of_worker = (settings.get("run"), own, inner, settings.get("privacy"))
+            loop = stack.enter_context(FederatedLoop(model, optimizer, chosen, *arguments, *of_worker))
         step = loop._step
         _read_division(chosen, settings).apply(step.script.division)
         if step.script.division.is_given and federation is None:  # whose loader needs no `split_work`
@@ -250,6 +345,9 @@ def distributed(
             if type(error) is SystemExit and not error.code:  # the script ends as planned, as if by `break`
                 stack.close()
             raise
+
+
+_NAMED_SETTINGS = [name for name, each in inspect.signature(distributed).parameters.items() if each.default is _UNSET]
 
 
 def _summarize(path: Path, work: Work, plan: Mapping[str, Any] | None, error_type: object, *_: object) -> None:

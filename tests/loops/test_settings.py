@@ -1,8 +1,11 @@
+import inspect
+
 import pytest
 import torch
 from torch import nn
 
 import quorate
+from quorate.core import registry
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
@@ -93,6 +96,25 @@ def test_a_robust_aggregator_withstands_as_many_workers_as_it_can_by_default(mon
     assert enter(aggregator=aggregator) is None
     monkeypatch.setenv("WORLD_SIZE", "7")
     assert LoopSettings("synchronous_sgd", None, {"aggregator": aggregator}).exchange.aggregator.keywords["f"] == f
+
+
+def test_all_settings_of_the_main_programs_and_of_a_federation_are_named_and_described():
+    from quorate.loops.federation.setup import _DERIVED, Settings
+
+    names = set(Settings.model_fields) - set(_DERIVED)
+    for program in ("auto", "synchronous_sgd", "local_sgd", "streaming_sgd", "diloco"):
+        names |= set(registry.settings(registry.find("program", program)))
+    named = inspect.signature(quorate.distributed).parameters
+    only_in_recipes = {"batch", "learning_rate", "split_work", "as_loop", "target_batch", "auxiliary"}
+    assert names - set(named) == only_in_recipes
+    assert [each for each in named if f" {each}: " not in quorate.distributed.__doc__] == []
+
+
+def test_only_the_given_settings_are_passed_on_even_if_they_are_none(monkeypatch):
+    passed = []
+    monkeypatch.setattr("quorate.loops.distributed.LoopSettings", lambda program, codec, given: passed.append(given))
+    enter(print, keep=None, period=3, mine=1)
+    assert passed == [{"keep": None, "period": 3, "mine": 1}]
 
 
 def test_a_call_without_with_warns():
