@@ -6,17 +6,18 @@ import inspect
 import os
 import re
 import time
-import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial, wraps
 from numbers import Real
 from pathlib import Path
 from typing import Any, Literal
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
@@ -41,8 +42,7 @@ from quorate.loops.protection_hints import suggest_protection
 from quorate.loops.rehearsal.recording import find_recording
 from quorate.loops.script.meshes import find_mesh, require_fully_sharded
 from quorate.loops.script.script_objects import ScriptObjects
-from quorate.loops.script.wrappers import unwrap_model, wrap_saving
-from quorate.loops.script_warnings import warn_in_script
+from quorate.loops.script.wrappers import unwrap_model, unwrap_optimizers, wrap_saving
 from quorate.loops.settings import LoopSettings, _count_processes
 from quorate.loops.summary import find_summary_path, write_summary
 from quorate.loops.work.work import Work
@@ -51,22 +51,33 @@ from quorate.training.sync_periods import Period
 
 _UNSET: Any = ...
 """The default of a setting that is passed on only if it is given. None is a value, as in `outlier_ratio=None`."""
+_UNENTERED: WeakKeyDictionary[torch.optim.Optimizer, RemovableHandle] = WeakKeyDictionary()
 
 
-def _warn_unless_entered[**P, C](function: Callable[P, C]) -> Callable[P, C]:
-    """Make a function of `contextmanager` warn if its result is dropped without a `with`."""
+def _refuse_step(*_: object) -> None:
+    raise QuorateError(
+        "the optimizer makes a step, but `quorate.distributed(...)` was called without `with`, so each process would"
+        " train alone",
+        "write `with quorate.distributed(...):` around the loop, or call `quorate.start(...)` in its place",
+    )
 
-    def check(generator: Any) -> None:
-        if inspect.getgeneratorstate(generator) == inspect.GEN_CREATED:
-            warn_in_script(
-                "`quorate.distributed(...)` has no effect without `with`, so each process trains alone;"
-                " write `with quorate.distributed(...):` around the loop"
-            )
+
+def _list_optimizers(given: Any) -> list[torch.optim.Optimizer]:
+    try:
+        return unwrap_optimizers(given)
+    except QuorateError:  # which a single process ignores, and a loop raises later
+        return []
+
+
+def _require_with[**P, C](function: Callable[P, C]) -> Callable[P, C]:
+    """Make the optimizers of a call refuse their steps until its context is entered."""
 
     @wraps(function)
     def create(*args: P.args, **kwargs: P.kwargs) -> C:
         context = function(*args, **kwargs)
-        weakref.finalize(context, check, context.gen).atexit = False  # type: ignore[attr-defined]
+        for each in _list_optimizers(args[1] if len(args) > 1 else kwargs["optimizer"]):
+            if each not in _UNENTERED:
+                _UNENTERED[each] = each.register_step_pre_hook(_refuse_step)
         return context
 
     return create
@@ -105,7 +116,7 @@ def _read_division(chosen: Any, settings: Mapping[str, Any]) -> DivisionSettings
     return read_division(settings, chosen.may_share and not chosen.always_shares, chosen.always_shares, chosen.own_data)
 
 
-@_warn_unless_entered
+@_require_with
 @contextmanager
 def distributed(
     model: nn.Module,
@@ -284,6 +295,9 @@ def distributed(
     """
     passed = locals()
     settings |= {name: passed[name] for name in _NAMED_SETTINGS if passed[name] is not _UNSET}
+    for each in _list_optimizers(optimizer):
+        if each in _UNENTERED:
+            _UNENTERED.pop(each).remove()
     if audited is not None:
         if federation is None:
             raise QuorateError("`audited` needs a server that draws the audits", 'federation="invitation.json"')

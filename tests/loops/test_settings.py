@@ -117,7 +117,21 @@ def test_only_the_given_settings_are_passed_on_even_if_they_are_none(monkeypatch
     assert passed == [{"keep": None, "period": 3, "mine": 1}]
 
 
-def test_a_call_without_with_warns():
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_step_after_a_call_without_with_is_refused(is_kept):
     model = nn.Linear(1, 1)
-    with pytest.warns(QuorateWarning, match="no effect without `with`"):
-        quorate.distributed(model, torch.optim.SGD(model.parameters(), 0.1))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    contexts = [quorate.distributed(model, optimizer=[optimizer])]
+    if not is_kept:
+        contexts.clear()
+    with pytest.raises(QuorateError, match=r"without `with`.*\nhint: write `with quorate"):
+        optimizer.step()
+
+
+def test_contexts_may_be_created_before_they_are_entered():
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for context in [quorate.distributed(model, optimizer) for _ in range(2)]:
+        with context:
+            optimizer.step()
+    optimizer.step()
