@@ -179,11 +179,13 @@ def _sets_own_rate(make: Callable[[], Optimizer]) -> bool:
         if any(each.get("lr") is None for each in twin.groups):
             return True
         rates = [float(each["lr"]) for each in twin.groups]
-        twin.step()
-        twin.step()  # ASGD computes a step's rate in the one before
+        course = []  # after each step, since those with opposite gradients cancel at any rate
+        for _ in range(2):  # ASGD computes a step's rate in the one before
+            twin.step()
+            course.append(torch.cat(twin.read()) - before)
         if rates != [float(each["lr"]) for each in twin.groups]:
             return True
-        changes.append(torch.cat(twin.read()) - before)
+        changes.append(torch.cat(course))
     return bool(changes[0].any()) and torch.equal(*changes)
 
 

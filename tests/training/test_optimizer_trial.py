@@ -71,6 +71,12 @@ def test_decay_and_rate_are_found_by_their_effects(kind, is_decoupled, sets_own_
     assert (found.decoupled_decay, found.sets_own_rate) == ((is_decoupled,), sets_own_rate)
 
 
+@pytest.mark.parametrize("size", range(1, 6))
+def test_plain_sgd_follows_its_rate_with_few_weights(size):
+    for parameters in (nn.Linear(size, 1).parameters(), [torch.zeros(size)]):
+        assert not try_optimizer(torch.optim.SGD(parameters, lr=0.01)).sets_own_rate
+
+
 def test_a_recipe_with_local_steps_refuses_master_weights(tmp_path):
     data = torch.utils.data.TensorDataset(torch.randn(64, 4), torch.randint(2, (64,)))
     with pytest.raises(RecipeError, match="would undo"):
