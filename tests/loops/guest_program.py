@@ -410,11 +410,19 @@ def equal_batches_are_reported_although_dropout_differs():
 
 
 @case
-def a_gradient_without_an_optimizer_is_reported():
-    model, _ = create()
-    optimizer = torch.optim.SGD(model[3].parameters(), 0.1)
-    with warns("no optimizer of the loop has the parameter `0.weight`"), quorate.distributed(model, optimizer):
-        train(model, optimizer, range(2))
+def a_head_trains_as_if_the_rest_were_frozen():
+    def run(is_frozen):
+        model, _ = create()
+        model[:3].requires_grad_(not is_frozen)
+        optimizer = torch.optim.SGD(model[3].parameters(), 0.1)
+        with quorate.distributed(model, optimizer):
+            for step in range(4):
+                optimizer.zero_grad()
+                compute_loss(model, step).backward()
+                optimizer.step()
+        return model
+
+    assert_same(run(False), run(True))
 
 
 @case

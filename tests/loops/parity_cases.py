@@ -131,11 +131,17 @@ def release_gradients(optimizer):
         each.register_post_accumulate_grad_hook(lambda _: optimizer.step())
 
 
+def leave_out_an_optimizer(model):
+    given, other = (torch.optim.SGD([each], 0.05) for each in model[0].parameters())
+    given.register_step_post_hook(lambda *_: other.step())
+    return given
+
+
 MISTAKES = {
     "steps for each parameter": make_script(LOCAL | {"steps": None}, prepare=release_gradients),
     "no parameter of the model": make_script(make=lambda _: habits.create()[1]),
     "LBFGS computes": with_optimizer(torch.optim.LBFGS),
-    "no optimizer of the loop has": make_script(make=lambda model: torch.optim.SGD(model[0].parameters(), 0.05)),
+    "no optimizer of the loop has": make_script(make=leave_out_an_optimizer),
     "would be undone": make_script(after_step=step_within_average),
     "saves this worker's own": make_script(after_step=lambda model, *_: model.state_dict()),
     "validates this worker's own": make_script(after_step=lambda model, *_: model.eval()),

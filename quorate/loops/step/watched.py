@@ -26,7 +26,6 @@ from quorate.loops.script.shown_model import ShownModel
 from quorate.loops.script.wrappers import (
     _list_layers,
     _list_noisy_optimizers,
-    _list_unoptimized,
     _require_own_optimizers,
     unwrap_model,
     unwrap_optimizers,
@@ -36,6 +35,7 @@ from quorate.loops.source import search
 from quorate.loops.step.added_momentum import drop_waiting_steps
 from quorate.loops.step.gradients import Gradients
 from quorate.loops.step.transport import Transport
+from quorate.loops.step.unoptimized import UnoptimizedParameters
 from quorate.training.division import Division
 from quorate.training.optimizer_trial import Behaviour, try_optimizer
 from quorate.training.step_response import StepResponse, observe_steps
@@ -262,18 +262,13 @@ class WatchedScript:
             )
 
     def note_update(self) -> None:
-        """Note an optimizer's update, and warn of gradients that the first one leaves unused."""
+        """Note an optimizer's update, and refuse parameters that something else trains."""
         self.loads.note_step()
-        if self._has_stepped:
-            return
-        self._has_stepped = True
-        self._tell_of_missing_clock()
-        for name in _list_unoptimized(self.model, self.optimizers)[:1]:
-            self._transport.processes.warn(
-                f"no optimizer of the loop has the parameter `{name}`, so its gradient is not exchanged; pass a"
-                " list of all optimizers, or freeze it by `requires_grad_(False)`; if its layer is meant to be"
-                " personal, pass only the shared part as `model`"
-            )
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._tell_of_missing_clock()
+            self._unoptimized = UnoptimizedParameters(self.model, self.optimizers)
+        self._unoptimized.note_update()
 
     def accept_weights(self, optimizer: int, loaded: Iterable[str] | None = None) -> None:
         """Forget the loads and writes since an optimizer's last step; see `Loads.reset`."""

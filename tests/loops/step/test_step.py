@@ -221,13 +221,42 @@ def test_a_merge_is_not_taken_for_a_write_of_the_script():
     assert not loop.script.writes[0].written
 
 
-def test_a_gradient_without_an_optimizer_is_reported_once():
+def add_weight(loop):
+    """Return a further weight of the model, with a gradient, and an optimizer that the loop does not have."""
+    loop.model.append(torch.ones(1))
+    loop.model[2].backward()
+    return loop.model[2], torch.optim.SGD([loop.model[2]], lr=1.0)
+
+
+def test_an_unused_gradient_is_accepted_even_if_its_weight_is_loaded():
     with BareLoop() as loop:
-        loop.model.extend([torch.ones(1), torch.ones(1), torch.ones(1)])
-        (loop.model[3] + loop.model[4]).backward()
-        loop.step_both()
-    (warning,) = loop.transport.warnings
-    assert "the parameter `3`" in warning
+        weight, _ = add_weight(loop)
+        for step in range(10):
+            loop.step_both()
+            if step == 3:
+                weight.data.fill_(5)
+    assert not loop.transport.warnings
+
+
+@pytest.mark.parametrize("period", [1, 5])
+def test_a_weight_that_another_optimizer_trains_is_refused(period):
+    with BareLoop() as loop:
+        _, other = add_weight(loop)
+        with pytest.raises(QuorateError, match=r"trains `2`.*\nhint: pass a list of all optimizers"):  # noqa: PT012
+            for step in range(15):
+                loop.step_both()
+                if step % period == 0:
+                    other.step()
+
+
+def test_another_loop_may_train_a_part_of_the_model():
+    with BareLoop() as loop, BareLoop() as other:
+        loop.model.append(other.model[0])
+        for _ in range(10):
+            loop.step_both()
+            other.step_both()
+    assert loop.model[2].item() == 1 - 10 * 2 / 8
+    assert not loop.transport.warnings
 
 
 def test_the_common_model_is_shown_within_the_context_and_cannot_be_trained():
