@@ -212,7 +212,8 @@ def distributed(
         steps: The length of the loop, in one machine's steps. The workers average after that step, so the script's
             last validation and save see the final model. A federation's run ends there. Default: unknown.
         max_gain: The most steps of one machine that a step with `split_work` counts for. It limits how far the
-            learning rate rises; a lower limit takes longer, and may give a better model. Default: no limit.
+            learning rate rises; a lower limit takes longer, and may give a better model. Default: no limit, but
+            no gain at all if several optimizers have little momentum, as in a GAN.
         divide: Whether the workers divide the micro-batches of a step with `split_work`. By default, "auto" does so,
             unless the link is too slow. With "synchronous_sgd", True gives one machine's model.
         cut_batches: Whether the workers may also cut the batches of a loop that does not accumulate. Default: False.

@@ -12,16 +12,32 @@ from quorate.programs.scaling.optimizers import find_direct_share, find_momentum
 from quorate.training.step_response import StepResponse
 
 _NO_GAIN = "`quorate.split_work` shortens nothing here, and every worker makes all steps"
+_ADVERSARIES = (
+    "longer steps would need more momentum in several optimizers, which harms a GAN; if yours don't work against each"
+    " other, allow that by giving the number of workers as `max_gain`"
+)
+
+
+def _needs_momentum(response: StepResponse) -> bool:
+    return any(find_direct_share(each) < 1 for each in response.newest_shares)
 
 
 class GainTrials:
-    """The responses of a script's optimizers, by their numbers."""
+    """The responses of a script's optimizers, by their numbers.
+
+    Args:
+        responses: The results of the trials. Unless `max_gain` is given, they are replaced in this list by obstacles if
+            several optimizers would get more momentum, which lets the networks of a GAN circle.
+    """
 
     def __init__(
-        self, optimizers: Sequence[Optimizer], responses: Sequence[StepResponse], max_gain: float | None = None
+        self, optimizers: Sequence[Optimizer], responses: list[StepResponse], max_gain: float | None = None
     ) -> None:
         self._max_gain = max_gain
         self._names = [type(each).__name__ for each in optimizers]
+        self._may_be_adversaries = max_gain is None and sum(map(_needs_momentum, responses)) > 1
+        if self._may_be_adversaries:
+            responses[:] = [StepResponse("may have an adversary")] * len(responses)
         self.responses = responses
         self._direct_shares = [tuple(map(find_direct_share, each.newest_shares)) for each in responses]
 
@@ -35,23 +51,19 @@ class GainTrials:
 
     def explain_no_gain(self, otherwise: str = 'this program does not measure the gain; use "auto"') -> str:
         """Return why the clock counts each step once; `otherwise` is the reason if it is no optimizer."""
+        if self._may_be_adversaries:
+            return f"{_NO_GAIN}, since {_ADVERSARIES}"
         for name, response in zip(self._names, self.responses, strict=True):
             if response.obstacle:
                 return f"{_NO_GAIN}, since the optimizer `{name}` {response.obstacle}; use one such as AdamW"
         return f"{_NO_GAIN}, since {otherwise}"
 
     def tell_of_added_momentum(self, party: Party) -> None:
-        """Name the optimizers that get more momentum, and warn if these may be adversaries."""
-        pairs = zip(self._names, self._direct_shares, strict=True)
-        names = [f"`{name}`" for name, shares in pairs if min(shares, default=1.0) < 1]
+        """Name the optimizers that get more momentum."""
+        names = [f"`{name}`" for name, each in zip(self._names, self.responses, strict=True) if _needs_momentum(each)]
         if not names or self._max_gain == 1:
             return
         party.log(
             f"`split_work` adds momentum to the steps of {', '.join(dict.fromkeys(names))}, to keep training stable at"
             " a higher learning rate. That needs memory for two more copies of the trained weights"
         )
-        if len(names) > 1:
-            party.warn(
-                "several optimizers get more momentum. If they work against each other, as in a GAN, the model may end"
-                " worse than one machine's; `max_gain=1` adds none, and makes all steps"
-            )

@@ -311,10 +311,26 @@ def test_a_clock_warns_unless_the_gain_of_each_optimizer_is_measured(program, se
             worker.script.clock.is_running = True
             optimizers[1].step()
 
-    with nullcontext() if sets_own_rate else pytest.warns(QuorateWarning, match="several optimizers get more momentum"):
-        run_workers(partial(script, 2), 1)
+    run_workers(partial(script, 2), 1)
     with pytest.warns(QuorateWarning, match="shortens nothing"):
         run_workers(partial(script, 1), 1)
+
+
+def test_several_optimizers_without_momentum_make_plain_steps():
+    def script(worker):
+        optimizers = [torch.optim.SGD([each], lr=1.0) for each in worker.model.parameters()]
+        with worker.open(synchronous_sgd, optimizers):
+            worker.loop._step.begin_clock()
+            worker.script.clock.is_running = True
+            for _ in range(3):
+                worker.model.zero_grad()
+                ((3, -1)[worker.rank] * (worker.model.x + worker.model.y)).sum().backward()
+                for each in optimizers:
+                    each.step()
+            return worker.x, worker.script.clock.time
+
+    with pytest.warns(QuorateWarning, match="shortens nothing.*GAN.*`max_gain`"):
+        assert run_workers(script) == [(-3, 3)] * 2
 
 
 @pytest.mark.parametrize("is_running", [True, False])

@@ -30,18 +30,17 @@ def test_a_step_waits_only_as_far_as_the_gain_needs_it(gain, taken):
 
 
 @pytest.mark.parametrize(
-    ("responses", "max_gain", "counts"),
+    ("responses", "max_gain", "count"),
     [
-        ([PLAIN, PLAIN], None, (1, 1)),
-        ([PLAIN, WITH_MOMENTUM], None, (1, 0)),
-        ([WITH_MOMENTUM, WITH_MOMENTUM], None, (0, 0)),
-        ([PLAIN, PLAIN], 1.0, (0, 0)),
+        ([PLAIN, PLAIN], None, 0),
+        ([PLAIN, PLAIN], 4.0, 1),
+        ([PLAIN, WITH_MOMENTUM], None, 1),
+        ([WITH_MOMENTUM, WITH_MOMENTUM], None, 0),
+        ([PLAIN, PLAIN], 1.0, 0),
     ],
 )
-def test_added_momentum_is_told_and_that_of_several_optimizers_is_warned_of(responses, max_gain, counts):
+def test_added_momentum_is_told(responses, max_gain, count):
     notes = []
-    warnings = []
     optimizers = [torch.optim.SGD([torch.zeros(1)], lr=1.0) for _ in responses]
-    transport = SimpleNamespace(log=notes.append, warn=warnings.append)
-    GainTrials(optimizers, responses, max_gain).tell_of_added_momentum(transport)
-    assert (len(notes), len(warnings)) == counts
+    GainTrials(optimizers, responses, max_gain).tell_of_added_momentum(SimpleNamespace(log=notes.append))
+    assert len(notes) == count
