@@ -121,7 +121,10 @@ def main():
         torch.testing.assert_close(assemble(model), expected, atol=0, rtol=0)
 
     model, optimizer = create(mesh)
-    with warns("lacks the state of the loop"), quorate.distributed(model, optimizer, "diloco", period=3):
+    with warns("lacks the outer momentum"), quorate.distributed(model, optimizer, "diloco", period=3):
+        copy.deepcopy(optimizer.state_dict())
+    model, optimizer = create(mesh)
+    with quorate.distributed(model, optimizer, "local_sgd", period=3, codec="int8"):
         copy.deepcopy(optimizer.state_dict())
     with pytest.raises(QuorateError, match="can't train a sharded model"), quorate.distributed(*create(mesh), "gossip"):
         pass

@@ -86,7 +86,7 @@ class LoopCheckpoints:
         if self._was_saved and not self._was_asked:
             warn(
                 self._everyone,
-                "with a sharded model, `optimizer.state_dict()` lacks the state of the loop, so a resumed run loses it;"
+                "with a sharded model, `optimizer.state_dict()` lacks the outer momentum, so a resumed run loses it;"
                 " save `loop.state_dict()` of each process, too",
             )
 
@@ -232,7 +232,7 @@ class LoopCheckpoints:
         if not self._is_worth_keeping(loop):
             return
         if self._model.is_sharded:  # `torch.distributed.checkpoint` would take one process's state for that of all
-            self._was_saved |= has_memory(loop) and not loop.traits.saves_messages  # a stream loses nothing
+            self._was_saved |= loop.traits.has_outer_state  # no common checkpoint has a codec's residuals
         else:
             state_dict["param_groups"][0][PROGRAM_KEY] = self._capture(loop, with_optimizer=False)
 
