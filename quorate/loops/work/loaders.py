@@ -46,6 +46,7 @@ def _copy_loader(loader: DataLoader[Any], order: _Order) -> DataLoader[Any]:
     own = copy.copy(loader)
     name = "sampler" if loader.batch_sampler is None else "batch_sampler"
     vars(own)[name] = order  # it refuses `setattr`
+    own.in_order = True  # the caller tells the batches apart only by their positions
     forget_iterator(own)
     return own
 
