@@ -108,6 +108,7 @@ class QuorateStrategy(ShardingStrategy):
         self._training = ExitStack()
         self._validation: ExitStack | None = None
         self._is_requeued = False
+        self._keeps_own_model = False  # since an exception has ended a loop with local steps
 
     @classmethod
     def register_strategies(cls, strategy_registry: Any) -> None:
@@ -158,6 +159,7 @@ class QuorateStrategy(ShardingStrategy):
     def on_train_start(self) -> None:
         """Start the program. Lightning has restored the model and the optimizers by now."""
         trainer = self.lightning_module.trainer
+        self._keeps_own_model = False
         if self._follows_clock:
             lightning_work.require_splittable(trainer)
         if self._has_server:
@@ -250,6 +252,8 @@ class QuorateStrategy(ShardingStrategy):
     def on_exception(self, exception: BaseException) -> None:
         """End the program without communication, since the other workers may not have failed."""
         self.on_validation_end()
+        if self.loop is not None:
+            self._keeps_own_model = self.loop._step.transport.steps_locally
         self.loop = None
         self._training.__exit__(type(exception), exception, exception.__traceback__)
 
@@ -271,13 +275,17 @@ class QuorateStrategy(ShardingStrategy):
         """Run `Trainer.save_checkpoint` on a model and a state from which all workers can resume."""
         with ExitStack() as stack:
             stack.enter_context(_without_inference_mode())
-            if trainer.interrupted:
+            # The other workers may be at different steps, so only the last common model is at hand. A party of a
+            # federation would wait for them to get it.
+            is_alone = self._is_requeued or trainer.interrupted
+            if trainer.interrupted and (self._keeps_own_model or (self._has_server and self._is_party)):
                 warn_in_script(
                     "training was interrupted, so the checkpoint holds the model and optimizer of rank 0 only, not the "
                     "workers' average; prefer a regular checkpoint"
                 )
-            elif self.loop is not None and self._is_requeued:
-                stack.enter_context(self.loop.common() if trainer.is_global_zero else nullcontext())
+            elif self.loop is not None and is_alone:
+                if trainer.is_global_zero or self.loop.is_sharded:
+                    stack.enter_context(self.loop.common())
             elif self.loop is not None:
                 _average_copies(self.loop, trainer)
                 stack.enter_context(self.loop._evaluate_on_all(_has_made_last_step(trainer)))

@@ -354,15 +354,23 @@ def case_the_learning_rate_finder_restores_the_model(folder):
     assert is_same_on_both(model)
 
 
-def case_an_exception_ends_the_program_and_may_save_rank_0(folder):
-    def fail(trainer, *_):
+def case_an_exception_ends_the_program_and_may_save_the_common_model(folder):
+    common = Regression()
+
+    def fail(trainer, module, *_):
+        if trainer.global_step == 4:  # the end of a period
+            common.load_state_dict(module.state_dict())
         if trainer.global_step == 6:
             raise ZeroDivisionError
 
     model, callbacks = Regression(), [LambdaCallback(on_train_batch_end=fail), save_all(folder, save_on_exception=True)]
-    with pytest.warns(QuorateWarning, match="rank 0 only"), pytest.raises(ZeroDivisionError):
+    with pytest.raises(ZeroDivisionError):
         fit(diloco(), model, callbacks)
-    assert (folder / "epoch=1.ckpt").exists()
+    assert is_same_on_both(common)
+    torch.testing.assert_close(torch.load(folder / "epoch=1.ckpt")["state_dict"], common.state_dict(), rtol=0, atol=0)
+    with pytest.warns(QuorateWarning, match="rank 0 only"):
+        model.trainer.save_checkpoint(folder / "late.ckpt")
+    assert fit(diloco(), checkpoint=folder / "epoch=1.ckpt").current_epoch == 3
     assert is_same_on_both(fit(diloco(), copy.deepcopy(model)).model)
 
 
