@@ -371,6 +371,9 @@ def unscales_in_step(optimizer: Any) -> bool:
 
 CREATE_OPTIMIZER_STATE, LOAD_OPTIMIZER_STATE = "_init_optim_state", "_load_optim_state_dict"
 """The functions of `torch.distributed.checkpoint.state_dict` that step a new optimizer once, and load optimizers."""
+CHECKPOINTER_MODULE = "torch.distributed.checkpoint._async_process_executor"
+CHECKPOINTER_PROCESS = "_AsyncCheckpointProcess"
+"""The class in that module whose `save` pickles its arguments, such as `planner`, for another interpreter."""
 WITHIN_SCHEDULER_STEP = "_get_lr_called_within_step"
 """The attribute of a scheduler without which its `get_lr` warns."""
 

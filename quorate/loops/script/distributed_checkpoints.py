@@ -26,7 +26,12 @@ import torch
 
 from quorate.core.after_import import call_after_import
 from quorate.core.library_versions import require_attributes
-from quorate.core.torch_internals import CREATE_OPTIMIZER_STATE, LOAD_OPTIMIZER_STATE
+from quorate.core.torch_internals import (
+    CHECKPOINTER_MODULE,
+    CHECKPOINTER_PROCESS,
+    CREATE_OPTIMIZER_STATE,
+    LOAD_OPTIMIZER_STATE,
+)
 from quorate.loops.script.hooks import replace_attributes
 
 PROGRAM_KEY = "quorate"
@@ -60,6 +65,31 @@ def adapt_loading() -> None:
 def adapt_saving() -> None:
     """Change the planner for the rest of this process, since scripts also save after their loop."""
     call_after_import(_PLANNERS, lambda module: _wrap(module.DefaultSavePlanner, "set_up_planner", _set_up_saving))
+    call_after_import(CHECKPOINTER_MODULE, _adapt_checkpointer)
+
+
+def _adapt_checkpointer(module: ModuleType) -> None:
+    require_attributes("torch", module, CHECKPOINTER_PROCESS)
+    _wrap(getattr(module, CHECKPOINTER_PROCESS), "save", _save_in_process)
+
+
+def _save_in_process(save: Callable[..., Any], *args: Any, planner: Any = None, **kwargs: Any) -> Any:
+    return save(*args, planner=_SentPlanner(planner), **kwargs)
+
+
+class _SentPlanner:
+    """Unpickles as a planner, or as None, and calls `adapt_saving` in the checkpointer process of `async_save`."""
+
+    def __init__(self, planner: Any) -> None:
+        self._planner = planner
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _receive_planner, (self._planner,)
+
+
+def _receive_planner(planner: Any) -> Any:
+    adapt_saving()
+    return planner
 
 
 def _adapt_state_dicts(module: ModuleType) -> None:
