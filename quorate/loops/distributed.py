@@ -45,6 +45,7 @@ from quorate.loops.script.script_objects import ScriptObjects
 from quorate.loops.script.wrappers import unwrap_model, unwrap_optimizers, wrap_saving
 from quorate.loops.settings import LoopSettings, _count_processes
 from quorate.loops.summary import find_summary_path, write_summary
+from quorate.loops.work.prepared_schedules import follow_without_clock
 from quorate.loops.work.work import Work
 from quorate.training.outer_optimizers import OuterOptimizer
 from quorate.training.sync_periods import Period
@@ -318,7 +319,8 @@ def distributed(
     objects = ScriptObjects(scheduler, sampler, scaler, accelerator)
     rehearsal = find_recording(chosen)
     if federation is None and (not is_distributed() or _is_one_sharded_node(model, timeout)):
-        with nullcontext() if rehearsal is None else rehearsal.record_plain(model, optimizer):
+        recording = nullcontext() if rehearsal is None else rehearsal.record_plain(model, optimizer)
+        with follow_without_clock(accelerator, optimizer), recording:
             yield None
         return
     knows_torchrun = federation is None and dist.is_initialized()

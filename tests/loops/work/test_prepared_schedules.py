@@ -6,7 +6,9 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 
+import quorate
 from quorate.core.errors import QuorateError
+from quorate.loops.script.distributed_checkpoints import CLOCK_KEY
 from quorate.loops.work.prepared_schedules import follow_processes
 
 
@@ -42,3 +44,41 @@ def test_a_schedule_that_loads_its_length_resumes_only_with_the_same_number():
     assert resume(CosineAnnealingLR, 2, 2).param_groups[0]["lr"] == pytest.approx(0.5)
     with pytest.raises(QuorateError, match="saved with 2 calls in each step"):
         resume(CosineAnnealingLR, 2, 3)
+
+
+@pytest.mark.parametrize("loads_within", [False, True])
+def test_a_single_process_continues_the_schedule_of_two_also_after_its_own_checkpoint(loads_within):
+    model = torch.nn.Linear(1, 1)
+
+    def create(processes):
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        return optimizer, LambdaLR(optimizer, lambda calls: 1 - calls / (40 * processes))
+
+    def train_alone(states):
+        optimizer, scheduler = create(1)
+
+        def load_state():
+            optimizer.load_state_dict(states[0])
+            scheduler.load_state_dict(states[1])
+
+        prepared = SimpleNamespace(scheduler=scheduler, step_with_optimizer=True, split_batches=False)
+        accelerator = SimpleNamespace(_schedulers=[prepared], num_processes=1, load_state=load_state, save_state=None)
+        if not loads_within:
+            accelerator.load_state()
+        with quorate.distributed(model, optimizer, "auto", accelerator=accelerator):
+            if loads_within:
+                accelerator.load_state()
+            for _ in range(10):
+                optimizer.step()
+                scheduler.step()
+        return optimizer.state_dict(), scheduler.state_dict()
+
+    optimizer, scheduler = create(2)
+    optimizer.step()
+    for _ in range(2 * 10):
+        scheduler.step()
+    optimizer.param_groups[0][CLOCK_KEY] = {"time": 10}
+    states = optimizer.state_dict(), scheduler.state_dict()
+    for steps in (20, 30):
+        states = train_alone(states)
+        assert states[0]["param_groups"][0]["lr"] == pytest.approx(1 - steps / 40)
