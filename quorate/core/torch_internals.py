@@ -561,6 +561,7 @@ def _get_c10d() -> Any:
         torch.distributed,
         "distributed_c10d._abort_process_group",
         "distributed_c10d._get_default_store",
+        "distributed_c10d._resolve_process_group",
         "distributed_c10d._world.group_count",
         "distributed_c10d._world.pg_group_ranks",
         "ProcessGroup._device_types",
@@ -635,6 +636,19 @@ def count_collectives(site: frozenset[int] = frozenset()) -> int | None:
         return None
     except AttributeError as error:
         raise make_missing_error("torch", f"Backend.{error.name}") from error
+
+
+def list_operator_ranks(operator: Any, args: Sequence[Any]) -> list[int]:
+    """Return the ranks among which a call that a dispatch mode receives communicates; none for a local operator."""
+    if operator.namespace == "c10d":  # whose first object is the group; a `ReduceOp` may follow
+        boxed = next(each for each in args if isinstance(each, torch.ScriptObject))
+        group = _get_c10d().ProcessGroup.unbox(boxed)
+    elif operator.namespace.startswith("_c10d_functional"):  # whose last argument is a group or its name, if any is
+        group = _get_c10d()._resolve_process_group(args[-1]) if isinstance(args[-1], str) else args[-1]
+    else:
+        return []
+    c10d = _get_c10d()
+    return list(c10d.get_process_group_ranks(group)) if isinstance(group, c10d.ProcessGroup) else []
 
 
 def keep_recurrent_loops() -> ExitStack:

@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed import _functional_collectives as funcol
 from torch.nn.parallel import DistributedDataParallel
 
 import quorate
@@ -226,6 +227,38 @@ def case_another_empty_rank_gets_the_model_unless_its_optimizer_must_be_equal(fo
         else:
             with pytest.raises(QuorateError, match="rank 1 has none"), quorate.distributed(model, optimizer, program):
                 pass
+
+
+class SlicedMomentum(torch.optim.Optimizer):
+    """SGD with momentum, of which each rank computes and keeps every third entry."""
+
+    def __init__(self, parameters, add_up):
+        super().__init__(parameters, {"lr": 0.1})
+        self.add_up = add_up
+
+    @torch.no_grad()
+    def step(self):
+        for weight in self.param_groups[0]["params"]:
+            momentum = self.state[weight].setdefault("momentum", torch.zeros_like(weight))
+            own = slice(dist.get_rank(), None, 3)
+            momentum[own] = 0.9 * momentum[own] + weight.grad[own]
+            weight.sub_(self.add_up(momentum), alpha=self.param_groups[0]["lr"])
+
+
+def case_an_optimizer_that_communicates_gets_equal_gradients_or_is_refused(folder):
+    join()
+    for add_up in (lambda each: funcol.all_reduce(each, "sum", dist.group.WORLD), lambda each: 3 * average(each)):
+        model, _ = create()
+        optimizer = SlicedMomentum(model.parameters(), add_up)
+        for program in ("auto", STREAMING):
+            with pytest.raises(QuorateError, match="`SlicedMomentum` communicates"):
+                quorate.start(model, optimizer, program)
+    for steps in (range(2), range(2, 4)):  # the second loop finds a state
+        with quorate.distributed(model, optimizer):
+            train(model, optimizer, steps)
+    expected, _ = create()
+    train(DistributedDataParallel(expected), torch.optim.SGD(expected.parameters(), 0.1, momentum=0.9), range(4))
+    assert_same(model, expected, exact=False)
 
 
 def case_workers_with_and_without_kernels_get_the_same_bits(folder):

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from functools import partial
+from itertools import chain
 
 import torch
+from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
@@ -35,7 +37,6 @@ from quorate.loops.group.uneven_inputs import UnevenInputs
 from quorate.loops.group.whole_saves import save_whole_files
 from quorate.loops.node.machines import describe_machines, find_machines
 from quorate.loops.node.random_streams import seed_streams, separate_streams
-from quorate.loops.node.replicas import Replicas
 from quorate.loops.parties.party import SHARDED, OwnData, Party
 from quorate.loops.parties.same_model import compare_ranks
 from quorate.loops.script.clock import Place
@@ -47,15 +48,29 @@ from quorate.loops.step.trials import GainTrials
 from quorate.loops.step.watched import WatchedScript
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training.division import Pieces
+from quorate.training.optimizer_collectives import communicates
 
 _CLOCKS_APART = 32  # steps for which schedules may differ because one process has left out a batch
 
 
-def _choose_program(script: WatchedScript, program: Program, everyone: Replicas) -> tuple[Program, bool]:
+def _name_communicating(optimizers: Iterable[Optimizer], model: ReplicatedModel) -> str:
+    """Return the name of an optimizer that communicates with other workers, or ""; all processes must call this."""
+    names = [type(each).__name__ for each in optimizers if communicates(each, model.site)]
+    return str(max(model.everyone.gather_json(max(names, default=""))))
+
+
+def _choose_program(script: WatchedScript, program: Program, model: ReplicatedModel) -> tuple[Program, bool]:
     """Return a program that is right with the script's optimizers, and whether any worker's would undo merges."""
     traits = get_traits(program)
     if traits.equal_replicas:
         return program, False
+    if name := _name_communicating(chain(*script.layers), model):
+        raise QuorateError(
+            f"the optimizer `{name}` communicates with the other workers in its step, so all must give it the same"
+            f" gradients, but with `{get_program_name(program) or 'this program'}` each may have its own",
+            'use the form of this optimizer for a single device, or the program "synchronous_sgd"',
+        )
+    everyone = model.everyone
     problem = max(everyone.gather_json(script.describe_undone_merges()))
     if not problem or not traits.steps_locally:
         return program, bool(problem)
@@ -105,7 +120,7 @@ class GroupTransport:
         self.model = ReplicatedModel(script.model, script.optimizers, node, script.shown)
         self.loops: list[OptimizerLoop] = []
         self.processes = GroupProcesses(script, self.model, self.loops)
-        program, undoes_merges = _choose_program(script, program, self.model.everyone)
+        program, undoes_merges = _choose_program(script, program, self.model)
         self.party = Party(own, GroupSums(self.model.replicas), max_gain, self.processes.warn, self.processes.log)
         compare_ranks(script.model, script.optimizers, self.party, self.processes.gather)
         if own is not None:
@@ -384,10 +399,15 @@ class GroupTransport:
                 self._script.tell_of_repeated_data(f"since all {len(data)} workers read the same data")
             self._loads.begin_training()
             if self._traits.equal_replicas or loop.training.undoes_merges:
-                # A constructor may have copied the weights before they became those of rank 0.
-                for each in self.loops:
-                    each.training.optimizers.equalize(self.model.replicas, averages=False)
+                self._equalize_optimizers()
         self._loads.begin_step(loop)
+
+    def _equalize_optimizers(self) -> None:
+        """Give all workers one state, since a constructor may have copied weights before they became rank 0's."""
+        for loop, layers in zip(self.loops, self._script.layers, strict=True):
+            # One that communicates may keep a different part of its state on each rank.
+            if not _name_communicating([each for each in layers if each.state], self.model):
+                loop.training.optimizers.equalize(self.model.replicas, averages=False)
 
     def _compare_at_end(self) -> bool:
         """Compare the rates that no round has compared, and return whether all processes have saved checkpoints."""
