@@ -212,21 +212,24 @@ def case_an_empty_rank_0_does_not_replace_a_trained_model(folder):
         assert_same(model, before)
 
 
-def case_another_empty_rank_gets_the_model_unless_its_optimizer_must_be_equal(folder):
+def case_a_checkpoint_that_a_rank_lacks_is_refused_unless_only_its_weights_are_loaded(folder):
     rank = join()
     for program in (STREAMING, "synchronous_sgd"):
+        trained, optimizer = create()
+        with quorate.distributed(trained, optimizer, program):
+            train(trained, optimizer, range(3))
+        states = save(trained, optimizer)
         model, optimizer = create()
+        if rank != 1:
+            model.load_state_dict(states[0])
         with quorate.distributed(model, optimizer, program):
-            train(model, optimizer, range(3))
-        trained = copy.deepcopy(model)
-        if rank == 1:
-            model, optimizer = create()
-        if program is STREAMING:
-            with warnings.catch_warnings(action="ignore"), quorate.distributed(model, optimizer, program):
-                assert_same(model, trained)
-        else:
-            with pytest.raises(QuorateError, match="rank 1 has none"), quorate.distributed(model, optimizer, program):
-                pass
+            assert_same(model, trained)
+        model, optimizer = create()
+        model.load_state_dict(states[0])  # as DDP's constructor would
+        if rank != 1:
+            optimizer.load_state_dict(states[1])
+        with pytest.raises(QuorateError, match=r"checkpoint.*rank 1 has none"):
+            quorate.start(model, optimizer, program)
 
 
 class SlicedMomentum(torch.optim.Optimizer):

@@ -129,13 +129,17 @@ class LoadAdoption:
             for loop in self._loops:  # the first step's change is measured from the loaded ones, as in the saved run
                 loop.copy_from_model(statistics=True)
 
+    def list_absent(self, event: str, loop: OptimizerLoop) -> list[int]:
+        """Return the ranks that have gone on without an event, which has this name only once in a loop."""
+        what = f"{event} ({self._number}, {self._loops.index(loop)})"
+        return [rank for rank, each in self._model.everyone.node.compare_with_peers(what, 0).items() if each is None]
+
     def _have_all_loaded(self, loop: OptimizerLoop) -> bool:
         """Return whether all workers have loaded weights since the last step; only those that have communicate."""
         changed = self.find_changed(loop)
         if changed is None:
             return False
-        what = f"`load_state_dict` before step {loop.steps + 1} ({self._number}, {self._loops.index(loop)})"
-        missing = [rank for rank, each in self._model.everyone.node.compare_with_peers(what, 0).items() if each is None]
+        missing = self.list_absent(f"`load_state_dict` before step {loop.steps + 1}", loop)
         if missing and changed:
             raise QuorateError(
                 f"rank {self._model.everyone.node.rank} has loaded `{changed[0]}` after step {loop.steps},"

@@ -20,6 +20,7 @@ from quorate.loops.group.loop_state import RESUMABLE, SavedState, State, warn
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.program_adapter import ProgramState
 from quorate.loops.group.replicated_model import ReplicatedModel
+from quorate.loops.script.clock import Clock
 from quorate.loops.script.distributed_checkpoints import OF_RANK_ZERO, PROGRAM_KEY
 from quorate.loops.script.hooks import LoadHook, replace_attributes, watch_optimizer_loads
 from quorate.loops.script.sharding import get_local, reshard
@@ -28,21 +29,32 @@ from quorate.loops.script.wrappers import _count_optimizer_steps
 _OTHER_MODEL = "the model's parameters are not those that it was saved with"
 
 
-def _measure_progress(loop: OptimizerLoop, saved: SavedState | None) -> int:
+def _measure_progress(loop: OptimizerLoop, saved: SavedState | None, clock: Clock) -> int:
     """Return 0 for an optimizer without a state, and otherwise one more than its steps, as far as they are known."""
     if saved is not None:
         return 1 + int(saved._header["step"])
     if not loop.optimizer.state:
-        return 0
+        return 1 + clock.time if clock.was_loaded else 0
     return 1 + _count_optimizer_steps(loop.optimizer)
+
+
+def _make_lost_progress_error(trained_rank: int, other_rank: int, lack: str = "none") -> QuorateError:
+    return QuorateError(
+        f"rank {trained_rank} has the optimizer state of a checkpoint or an earlier training, but rank {other_rank} has"
+        f" {lack}, so they would continue from different steps",
+        f"copy the checkpoint of rank {trained_rank} to all machines, and load it in all processes; to start anew,"
+        " load no optimizer",
+    )
 
 
 class LoopCheckpoints:
     """Saves and restores the program state of each of a model's optimizers."""
 
     def __init__(
-        self, loops: Sequence[OptimizerLoop], model: ReplicatedModel, loads: LoadAdoption | None = None
+        self, loops: Sequence[OptimizerLoop], model: ReplicatedModel, clock: Clock, loads: LoadAdoption | None = None
     ) -> None:
+        self._clock = clock
+        self._early_loads: int | None = 0  # of optimizers, between `start` and the first step; None after that
         self._loads = loads
         self._loops = loops
         self._model = model
@@ -76,6 +88,13 @@ class LoopCheckpoints:
             optimizer = loop.optimizer
             self._hooks.enter_context(optimizer.register_state_dict_post_hook(partial(self._add_to_state_dict, loop)))
             self._hooks.enter_context(watch_optimizer_loads(optimizer, partial(self._after_loading, loop)))
+
+    def begin_training(self) -> None:
+        """Raise if only some processes have loaded an optimizer since `start`; all processes must call this."""
+        have_loaded = [bool(count) for (count,) in self._everyone.gather_numbers([self._early_loads or 0])]
+        self._early_loads = None
+        if any(have_loaded) and not all(have_loaded):
+            raise _make_lost_progress_error(have_loaded.index(True), have_loaded.index(False))
 
     def finish(self) -> None:
         """Store each program's final state in its optimizer, after the workers have averaged their models."""
@@ -238,7 +257,15 @@ class LoopCheckpoints:
 
     def _after_loading(self, loop: OptimizerLoop, _: Any) -> None:
         """After `optimizer.load_state_dict`, restore the loop state in it, or defer that until the model is loaded."""
-        if PROGRAM_KEY in loop.optimizer.param_groups[0] and (saved := self._take_from_optimizer(loop)) is not None:
+        if self._early_loads is not None:
+            self._early_loads += 1
+        if PROGRAM_KEY not in loop.optimizer.param_groups[0]:
+            return
+        if self._early_loads is not None and self._loads is not None:
+            # A process that has loaded nothing would not take part in the next collective call.
+            for rank in self._loads.list_absent(f"load {self._early_loads} of a checkpoint's optimizer", loop):
+                raise _make_lost_progress_error(self._everyone.node.rank, rank)
+        if (saved := self._take_from_optimizer(loop)) is not None:
             self._pending[loop] = saved
             self._restore_pending()
             if self._pending:
@@ -262,32 +289,31 @@ class LoopCheckpoints:
             state = loop_state.broadcast_common(state, self._everyone)
         saved = None if state is None or is_of_other_shard else SavedState(state, loop)
         mismatch = "" if saved is None else saved.find_mismatch()
-        own = [saved is not None, not mismatch, _measure_progress(loop, saved), is_of_other_shard]
+        own = [saved is not None, not mismatch, _measure_progress(loop, saved, self._clock), is_of_other_shard]
         present, fitting, progress, foreign = zip(*self._everyone.gather_numbers(own), strict=True)
         if any(foreign):
             if loop.traits.has_outer_state:
                 self._report_unused("it is that of another shard; save `loop.state_dict()` of each process, too")
             return None
+        least = progress.index(min(progress))
+        is_new = progress[least] <= 1 and not present[least]  # a constructor may make a state, as Adagrad's does
+        if is_new and max(progress) > progress[least]:
+            # Equal models don't help, since the script takes its epoch and its scheduler from the checkpoint, too.
+            raise _make_lost_progress_error(progress.index(max(progress)), least)
         must_agree = loop.traits.equal_replicas or (all(present) and all(fitting))
-        behind = progress.index(min(progress)) if must_agree else 0
-        is_comparable = not progress[0] or all(present) or loop.traits.equal_replicas
-        if is_comparable and max(progress) > progress[behind]:
-            lack = f"rank {behind} has {'an older one' if progress[behind] else 'none'}"
-            self._require_no_lost_progress(loop, progress.index(max(progress)), lack)
+        behind = least if must_agree else 0
+        is_comparable = all(present) or loop.traits.equal_replicas
+        if is_comparable and max(progress) > progress[behind] and self._have_different_models(loop):
+            raise _make_lost_progress_error(progress.index(max(progress)), behind, "an older one")
         if any(present) and not (all(present) and all(fitting)):
             self._report_unused(mismatch or "not all processes have loaded it")
             return None
         return saved
 
-    def _require_no_lost_progress(self, loop: OptimizerLoop, trained_rank: int, lack: str) -> None:
-        """Raise on all processes if the model of a rank that has trained less would replace another one."""
+    def _have_different_models(self, loop: OptimizerLoop) -> bool:
+        """Return whether an optimizer's parameters differ between any workers; all processes must call this."""
         different = self._model.replicas.find_different([get_local(each) for each in loop.find_parameters().values()])
-        if any(count for (count,) in self._everyone.gather_numbers([len(different)])):
-            raise QuorateError(
-                f"rank {trained_rank} has the optimizer state of an earlier training, but {lack}, and"
-                " they can't continue from different models",
-                f"copy the checkpoint of rank {trained_rank} to all machines that lack it; to start anew, load none",
-            )
+        return any(count for (count,) in self._everyone.gather_numbers([len(different)]))
 
     def _matches_model(self, saved: SavedState) -> bool:
         """Return whether any process has the parameters that its state was saved with; all may have loaded rank 0's."""

@@ -244,7 +244,7 @@ class GroupTransport:
         stack.callback(self._uneven.close)
         SilentWrappers(script, model, self.buffers, self._uneven, self._traits.equal_replicas, stack)
         self._loads = LoadAdoption(script, model, loops, self.buffers, self.number)
-        self.checkpoints = LoopCheckpoints(loops, model, self._loads)
+        self.checkpoints = LoopCheckpoints(loops, model, script.clock, self._loads)
         self.common = GroupModel(script, model, loops, self._loads, self.checkpoints)
         stack.callback(self.checkpoints.close)
         self.checkpoints.start()
@@ -390,6 +390,7 @@ class GroupTransport:
         self.checkpoints.drop_pending()
         if not self._has_begun:
             self._has_begun = True
+            self.checkpoints.begin_training()
             clock = self._script.clock
             if clock.was_loaded:  # a checkpoint without the program's state starts the program's count again
                 clock.outlook.earlier_steps = max(0, clock.updates - loop.steps)

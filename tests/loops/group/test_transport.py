@@ -136,6 +136,19 @@ def test_an_optimizers_copy_of_the_weights_becomes_that_of_rank_0_unless_steps_a
     assert run_workers(script)[1] == expected
 
 
+@pytest.mark.parametrize("program", [synchronous_sgd, average_every(8)])
+def test_an_optimizer_that_only_one_rank_loads_within_the_loop_stops_the_run(program):
+    def script(worker):
+        with worker.open(program):
+            saved = worker.optimizer.state_dict()
+            if worker.rank == 0:
+                worker.optimizer.load_state_dict(saved)
+            worker.step()
+
+    with pytest.raises(QuorateError, match=r"rank 0 has .* a checkpoint.* but rank 1 has none"):
+        run_workers(script)
+
+
 def test_each_optimizer_has_its_own_seed_and_name(capsys):
     def script(worker):
         optimizers = worker.make_two_optimizers()
