@@ -426,6 +426,14 @@ def a_head_trains_as_if_the_rest_were_frozen():
 
 
 @case
+def a_clipped_norm_with_gradients_that_are_not_exchanged_is_refused():
+    model, _ = create()
+    optimizer = torch.optim.SGD(model[3].parameters(), 0.1)
+    with pytest.raises(QuorateError, match="clip only the optimizer"), quorate.distributed(model, optimizer):
+        train(model, optimizer, range(12))
+
+
+@case
 def split_batches_are_those_of_one_process_or_of_the_sampler():
     model, optimizer = create()
     loader, sampler = DataLoader(range(20), 8, shuffle=True), DistributedSampler(range(20))

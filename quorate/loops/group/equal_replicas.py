@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from quorate.core.errors import QuorateError
 from quorate.loops.group.common_draws import CommonDraws
 from quorate.loops.group.program_adapter import LoopTraining
 from quorate.loops.node.replicas import Replicas
@@ -16,7 +19,8 @@ _STEPS_BETWEEN_COMPARISONS = 64
 class EqualReplicas:
     """The processes that hold the same parameters of one optimizer; all of them must make the same calls."""
 
-    def __init__(self, training: LoopTraining, replicas: Replicas) -> None:
+    def __init__(self, training: LoopTraining, replicas: Replicas, list_unoptimized: Callable[[], list[str]]) -> None:
+        self._list_unoptimized = list_unoptimized
         self._training = training
         self.replicas = replicas
         self.draws = CommonDraws(replicas, replicas.device)
@@ -64,6 +68,12 @@ class EqualReplicas:
         entries = view.flat_layout.parameters.numel
         if not self.replicas.find_different([view.sample(entries // _COMPARED | 1, entries)]):
             return
+        if names := self._list_unoptimized():
+            raise QuorateError(
+                f"the workers have different weights after equal gradients. No optimizer has `{names[0]}`, so its"
+                " gradient differs between them, and so does a norm that includes it",
+                "clip only the optimizer's parameters, or freeze the others by `requires_grad_(False)`",
+            )
         self.due = 0
         self.follow_rank_zero(view)
         self.draws.expect_draws()

@@ -54,6 +54,11 @@ class UnoptimizedParameters:
         self._checksums = checksums
         self._changed = changed
 
+    @property
+    def names(self) -> list[str]:
+        """Those that the last comparison has found."""
+        return list(self._checksums)
+
     def _compute_checksums(self) -> dict[str, int]:
         in_use = [each for each, updates in _UPDATES.items() if updates != self._earlier_updates.get(each)]
         held = {id(each) for optimizer in in_use for each in list_parameters(optimizer)}

@@ -265,10 +265,17 @@ class WatchedScript:
         """Note an optimizer's update, and refuse parameters that something else trains."""
         self.loads.note_step()
         if not self._has_stepped:
-            self._has_stepped = True
-            self._tell_of_missing_clock()
-            self._unoptimized = UnoptimizedParameters(self.model, self.optimizers)
-        self._unoptimized.note_update()
+            self.unoptimized = UnoptimizedParameters(self.model, self.optimizers)
+        self.unoptimized.note_update()
+        if self._has_stepped:
+            return
+        self._has_stepped = True
+        self._tell_of_missing_clock()
+        if self.unoptimized.names and self._transport.has_server and self._transport.may_average:
+            self._transport.processes.log(  # a process group compares its weights instead
+                f"no optimizer has `{self.unoptimized.names[0]}`, so its gradient is not exchanged; if you clip"
+                " gradients by their norm, clip only those of the optimizer's parameters"
+            )
 
     def accept_weights(self, optimizer: int, loaded: Iterable[str] | None = None) -> None:
         """Forget the loads and writes since an optimizer's last step; see `Loads.reset`."""
