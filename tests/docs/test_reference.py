@@ -51,7 +51,11 @@ def list_defaults(text):
 
 
 def test_no_default_is_a_placeholder_a_repr_or_an_internal_name():
-    defaults = [each for page in REFERENCE.rglob("*.md") for each in list_defaults(page.read_text())]
+    # The defaults of the settings of `quorate.distributed` depend on the program, so their entries state them.
+    settings = re.compile(r"^with quorate\.distributed\(\n(?:    .*\n)+", re.MULTILINE)
+    texts = [page.read_text() for page in REFERENCE.rglob("*.md")]
+    texts = [settings.sub(lambda found: found[0].replace(" = ...,", ","), text) for text in texts]
+    defaults = [each for text in texts for each in list_defaults(text)]
     assert len(defaults) > 500
     placeholder = r"Ellipsis|\.\.\.|^``$|Undefined|\b(object|[Ff]ield)\("
     representation = r"<\w.*>"
