@@ -26,7 +26,7 @@ class GainTrials:
     """The responses of a script's optimizers, by their numbers.
 
     Args:
-        responses: The results of the trials. Unless `max_gain` is given, they are replaced in this list by obstacles if
+        responses: The results of the trials. Unless `max_gain` is given, they get an obstacle within this list if
             several optimizers would get more momentum, which lets the networks of a GAN circle.
     """
 
@@ -37,7 +37,7 @@ class GainTrials:
         self._names = [type(each).__name__ for each in optimizers]
         self._may_be_adversaries = max_gain is None and sum(map(_needs_momentum, responses)) > 1
         if self._may_be_adversaries:
-            responses[:] = [StepResponse("may have an adversary")] * len(responses)
+            responses[:] = [each._replace(obstacle="may have an adversary") for each in responses]
         self.responses = responses
         self._direct_shares = [tuple(map(find_direct_share, each.newest_shares)) for each in responses]
 

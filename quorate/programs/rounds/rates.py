@@ -126,12 +126,17 @@ class Rates:
             has_fixed_length=self._method.has_fixed_length or has_fixed_length,
             warms_up=all(each.warms_up for each in self._updates.values()),
         )
-        if self._method.pace is not None or self._method.adaptive_rate:
+        if self._method.pace is not None:
             return
-        adapts = all(each.bears_gain for each in self._updates.values())
+        adapts = all(map(self._bears_gain, self._updates.values()))
         if adapts != record.pace.adaptive_rate:
             self._state = rule.State()
             record.pace = record.pace.model_copy(update={"adaptive_rate": adapts, "boost": 1.0, "stretch": 1.0})
+
+    def _bears_gain(self, update: Update) -> bool:
+        """Return the result of a worker's trial; without a clock, the kind of its optimizer decides."""
+        has_clock = update.schedule is not None and update.schedule.clock > 0
+        return update.bears_gain or (self._method.adaptive_rate and not has_clock)
 
     def _follow_skew(self, skew: float) -> None:
         record = self._record

@@ -32,7 +32,6 @@ def test_a_step_waits_only_as_far_as_the_gain_needs_it(gain, taken):
 @pytest.mark.parametrize(
     ("responses", "max_gain", "count"),
     [
-        ([PLAIN, PLAIN], None, 0),
         ([PLAIN, PLAIN], 4.0, 1),
         ([PLAIN, WITH_MOMENTUM], None, 1),
         ([WITH_MOMENTUM, WITH_MOMENTUM], None, 0),

@@ -55,6 +55,24 @@ def test_an_optimizer_that_sets_its_own_rate_keeps_it_and_is_told_so():
         assert train(SearchingRate)[:2] == (STEPS, 1)
 
 
+def test_the_two_adams_of_a_gan_make_all_steps_at_their_own_rate():
+    def script(rank, distribute, pause):
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Linear(8, 1))
+        optimizers = [torch.optim.Adam(each.parameters(), betas=(0.5, 0.999)) for each in model]
+        with distribute(model, optimizers, "auto", steps=STEPS):
+            for _ in quorate.split_work(range(STEPS)):
+                pause()
+                model.zero_grad()
+                (model(torch.randn(2, 6)) - torch.randn(2, 1)).square().mean().backward()
+                for each in optimizers:
+                    each.step()
+        return optimizers[0].state[model[0].bias]["step"]
+
+    with pytest.warns(QuorateWarning, match="shortens nothing.*GAN"):
+        assert run_in_federation(script) == [STEPS, STEPS]
+
+
 @pytest.mark.slow
 def test_plain_sgd_keeps_its_rate_if_another_worker_bears_no_gain():
     def deny_gain(packet):

@@ -117,8 +117,9 @@ class ServerTransport:
 
     @property
     def measures_gain(self) -> bool:
-        """Whether the server does."""
-        return self.processes.state.pace.adaptive_rate
+        """Whether the server does; with "auto", it stops when it learns that the optimizers bear no gain."""
+        run = self.processes
+        return run.state.pace.adaptive_rate and (self.party.bears_gain or run.settings.program != "auto")
 
     def start(self, gradients: Gradients, stack: ExitStack) -> None:
         """Get the run's model and step, and other random numbers than the other workers."""
