@@ -208,10 +208,10 @@ def test_a_follower_counts_by_its_speed_and_lag_and_does_not_set_the_clock(monke
     run = Run(monkeypatch, pace=ADAPTIVE, adaptive_rate=True)
     run.thin = [2]
     run.send(1, 1)
-    run.send(2, 1, schedule=Schedule(clock=2, made=1))
+    run.send(2, 1, schedule=Schedule(clock=2, made=1), bears_gain=True)
     stretch = run.advance()[1].header.pace.stretch
-    run.send(1, 2, {0: [1.0, 0.0]}, schedule=Schedule(clock=5))
-    run.send(2, 2, {0: [0.0, 1.0]}, schedule=Schedule(clock=3, made=2), speed=0.5)
+    run.send(1, 2, {0: [1.0, 0.0]}, schedule=Schedule(clock=5), bears_gain=True)
+    run.send(2, 2, {0: [0.0, 1.0]}, schedule=Schedule(clock=3, made=2), speed=0.5, bears_gain=True)
     trust = find_trust(1.0, lag=4)
     expected = [each / (1 + 0.5 * trust) / stretch for each in (1, trust)]
     assert read_lists(run.advance()[1].tensors)["0.0"] == pytest.approx(expected)
