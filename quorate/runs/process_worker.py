@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +49,7 @@ from quorate.training.training import Training
 
 _ENDED = "early stopping"
 """The store key through which rank 0 tells the other ranks that early stopping has ended the training."""
+_RUN_NUMBERS = count()  # a script may start several runs under one torchrun
 _NOT_LOADED = "not loaded"
 """The store key through which a rank reports that it can't load the task; the reason may contain private data."""
 
@@ -328,6 +330,7 @@ def run_under_torchrun(
     timeout: float = 300.0,
     data: Path | None = None,
     where: Path | None = None,
+    shares_result: bool = False,
 ) -> tuple[int, dict[str, Any]]:
     """Run one of torchrun's processes. After a restart by torchrun, the run resumes from its last checkpoint.
 
@@ -335,19 +338,24 @@ def run_under_torchrun(
         create: function that creates the run folder; called on rank 0 in the first attempt.
         data: this machine's folder of data sets; None: the same path as on the first one.
         where: the run folder on this machine; None: the same path as on the first one.
+        shares_result: whether the other ranks wait until rank 0 has finished the run, and return its result, too.
 
     Returns:
-        This process's rank, and the run's result on rank 0, {} on the others.
+        This process's rank, and the run's result; {} on a rank that does not get it.
     """
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     lasting, store = torchrun_store(timeout)
     if rank == 0:
-        if not lasting.check(["created"]):
+        created = f"created/{next(_RUN_NUMBERS)}"
+        if not lasting.check([created]):
             with _announce_load_failure(store, rank):
-                lasting.set("created", str(create()))
-        folder_copies.publish(Path(lasting.get("created").decode()), store)
+                lasting.set(created, str(create()))
+        folder_copies.publish(Path(lasting.get(created).decode()), store)
     where = folder_copies.receive_run_folder(store, rank, size, timeout, where, check=lambda: _require_loaded(store))
-    return rank, _take_part(where, rank, size, store, progress, data)
+    result = _take_part(where, rank, size, store, progress, data)
+    if shares_result:
+        result = folder_copies.share_result(store, rank, size, result, timeout)
+    return rank, result
 
 
 @interruptible()

@@ -371,7 +371,8 @@ def run(
         loss: The loss of a model, (output, y) -> mean over the batch; None guesses it from outputs and targets.
         metrics: The metrics of a model by name, (output, y) -> float; None for the accuracy of a classifier.
         simulate: The number of simulated workers; None for the recipe's, or 8.
-        workers: The number of real processes instead.
+        workers: The number of real processes instead. Under torchrun, it must be the number that torchrun has started,
+            and the run must come from a recipe.
         out: The run's folder; None for a new one below `runs/`.
         data: The folder of data sets, for tasks that read files.
         cluster: The simulated machines: a file, the name of a ready one, or the table [cluster] as a mapping.
@@ -405,8 +406,14 @@ def run(
 
     if simulate is not None and workers is not None:
         raise RecipeError("simulate and workers exclude each other", "give one of them")
-    if on_evaluation is not None and workers is not None and engines.launcher_world_size() is not None:
+    launched = None if workers is None else engines.launcher_world_size()
+    if launched is not None and on_evaluation is not None:
         raise RecipeError("`on_evaluation` is not possible under torchrun", "leave it out, and read `run.metrics`")
+    if launched not in (None, workers):
+        raise RecipeError(
+            f"`workers` is {workers}, but torchrun has set the number of processes to {launched}",
+            f"workers={launched}; or start the script with `python`",
+        )
     tables |= {"train_data": train_data, "test_data": test_data, "loss": loss, "metrics": metrics}
     tables, cluster_file, files = separate_tables_and_paths({**tables, "cluster": cluster, "data": data})
     show_once = cache(write_line)
@@ -425,8 +432,19 @@ def run(
     if workers is not None:
         if train_data is None and isfunction(what):
             recipe = load_task_once(recipe, files)
-        pack_objects(recipe)  # refuses before there is a folder
-    engine = "simulator" if workers is None else "processes"
+        has_objects = pack_objects(recipe) is not None  # refuses before there is a folder
+        if has_objects and launched not in (None, 1):
+            raise RecipeError(
+                "under torchrun, `quorate.run` can't pass a model, data or other objects to the other processes",
+                "start the script with `python`, and it starts the workers itself; for several machines, give a recipe"
+                " that names your task's file, or use `quorate.distributed`",
+            )
+    engine: str | Engine = "simulator" if workers is None else "processes"
+    if launched is not None:
+        from quorate.runs.engines.processes import Processes
+
+        engine = Processes()
+        engine.shares_result = True
     watch = partial(_watch, on_evaluation, workers is None)
     named = None if device is None else str(device)
     for hint in suggest_gpu(recipe, named, 'device="{}"'):

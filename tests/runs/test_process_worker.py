@@ -5,11 +5,12 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 import torch.distributed as dist
 from torch.distributed import HashStore
 
 from quorate.core import checkpoint
-from quorate.core.errors import DataError, RunError
+from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.engines import PeerError
 from quorate.runs import process_worker, run_folder
 from quorate.runs import run as runs
@@ -171,3 +172,16 @@ def test_one_real_worker_gives_the_bits_of_one_simulated(monkeypatch, tmp_path):
         whole[name] for name in ("parameters_sha256", "accuracy", "loss", "bytes")
     ]
     assert [line["step"] for line in metrics(run)] == [5, 10]
+
+
+@pytest.mark.parametrize(("workers", "message"), [(2, "under torchrun.* can't pass a model"), (3, "torchrun has set")])
+def test_a_call_that_torchruns_processes_can_not_share_is_refused(monkeypatch, workers, message):
+    for variable, value in {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}.items():
+        monkeypatch.setenv(variable, value)
+    with pytest.raises(RecipeError, match=message):
+        runs.run(torch.nn.Linear(4, 2), (torch.randn(40, 4), torch.arange(40) % 2), workers=workers)
+
+
+@pytest.mark.processes
+def test_each_run_of_a_script_under_torchrun_returns_its_result_on_all_ranks(tmp_path):
+    as_torchrun("tests.runs.two_runs", 2, tmp_path, words=[[write_task(tmp_path, 4), tmp_path]] * 2)

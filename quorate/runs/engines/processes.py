@@ -29,6 +29,8 @@ class Processes(Engine):
     workers_load_task: ClassVar[bool] = True
     own_folder: Path | None = None
     """Under a launcher, the run folder on this machine; None: the same path as on the first machine."""
+    shares_result = False
+    """Under a launcher, whether all ranks get the result, and not only rank 0."""
 
     def take_part(
         self, create: Callable[[], Path], recipe: Recipe, data: Path | None, progress: Progress | None
@@ -38,7 +40,11 @@ class Processes(Engine):
             return None
         from quorate.runs import process_worker
 
-        return process_worker.run_under_torchrun(create, progress, recipe.processes.timeout, data, self.own_folder)[1]
+        timeout = recipe.processes.timeout
+        _, result = process_worker.run_under_torchrun(
+            create, progress, timeout, data, self.own_folder, self.shares_result
+        )
+        return result
 
     def configure(
         self, recipe: Recipe, device: str | None, threads: int | None, log: Log

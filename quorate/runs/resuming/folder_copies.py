@@ -7,8 +7,10 @@ to that file. The folder of rank 0, which has no such entry, gets the result.
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, NamedTuple
@@ -148,6 +150,19 @@ def receive_run_folder(
             "name another folder with --out; to continue that run, move rank 0's folder away and use `quorate resume`",
         )
     return where
+
+
+def share_result(store: Store, rank: int, size: int, result: dict[str, Any], timeout: float) -> dict[str, Any]:
+    """Return rank 0's result on all ranks. Its last evaluation may take any time, and torchrun ends all if it fails."""
+    if rank == 0:  # whose process may hold the store, and may end now
+        store.set("result", json.dumps(result))
+        with suppress(PeerError):  # some programs finish without a lost rank
+            _wait_until(lambda: store.add("results read", 0) == size - 1, timeout, "not all ranks have read the result")
+        return result
+    _wait_until(lambda: store.check(["result"]), math.inf, "rank 0 has no result")
+    shared = dict(json.loads(store.get("result")))
+    store.add("results read", 1)
+    return shared
 
 
 def _holds_other_run(where: Path, copy: Copy) -> bool:
