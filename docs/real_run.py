@@ -34,10 +34,12 @@ def train() -> Curves:
     with quorate.distributed(work.model, work.optimizer, "streaming_sgd", **SETTINGS) as loop:
         for count in quorate.split_work(range(1, STEPS + 1)):
             work.optimizer.zero_grad()
-            work.loss(torch.randint(work.rows, (work.batch,))).backward()
+            loss = work.loss(torch.randint(work.rows, (work.batch,)))
+            loss.register_hook(lambda _, count=count: curves["clock"].append(count))  # which a repeat does not call
+            loss.backward()
             work.optimizer.step()
-            curves["clock"].append(count)
-            curves["gain"].append(loop.gain if loop else 1.0)
+            if curves["clock"][-1] == count:
+                curves["gain"].append(loop.gain if loop else 1.0)
             if count % 50 == 0:
                 work.model.eval()
                 with torch.no_grad():

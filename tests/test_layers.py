@@ -203,7 +203,7 @@ def test_imports_point_one_way(prefixes, forbidden):
 
 def test_the_transports_of_loops_are_apart_and_nothing_shared_imports_them():
     group, federation = "quorate.loops.group", "quorate.loops.federation"
-    shared = ("script", "source", "losses", "step", "work", "node", "parties", "columns", "privacy")
+    shared = ("script", "losses", "step", "work", "node", "parties", "columns", "privacy")
     assert {Path(file).parts[1] for file in parse_package() if Path(file).match("loops/*/__init__.py")} == {
         *shared,
         *("group", "federation", "ddp", "rehearsal"),

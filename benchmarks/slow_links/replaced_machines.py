@@ -79,16 +79,21 @@ def train(work: Workload, seed: int, share: float) -> None:
     steps = work.epochs * len(loader)
     schedule = work.make_schedule(work.optimizer, steps)
     settings = {"federation": "fleet.json", "workers": WORKERS, "steps": steps, "seed": seed}
+
+    def record(loop: quorate.Loop, rows: torch.Tensor, _gradient: torch.Tensor) -> None:
+        if not loop.is_over:
+            with Path(f"{os.getpid()}.rows").open("a") as file:
+                file.write(" ".join(map(str, rows.tolist())) + "\n")
+            Path(f"{100 * loop.steps // steps}.percent").touch()
+        time.sleep(STEP_SECONDS)
+
     with quorate.distributed(work.model, work.optimizer, "auto", **settings) as loop:
         for _ in range(work.epochs):
             for rows in quorate.split_work(loader):
-                if not loop.is_over:
-                    with Path(f"{os.getpid()}.rows").open("a") as file:
-                        file.write(" ".join(map(str, rows.tolist())) + "\n")
-                    Path(f"{100 * loop.steps // steps}.percent").touch()
-                time.sleep(STEP_SECONDS)
                 work.optimizer.zero_grad()
-                work.loss(rows).backward()
+                loss = work.loss(rows)
+                loss.register_hook(partial(record, loop, rows))  # which a repeated iteration does not call
+                loss.backward()
                 work.optimizer.step()
                 schedule.step()
 

@@ -98,10 +98,10 @@ def make_watch(job: Job) -> Any:
             self.due = time.perf_counter() + job.seconds
 
         def pad(self, *_: Any) -> None:
+            self.found["made"] += 1  # a repeated step runs no model
             time.sleep(max(0.0, self.due - time.perf_counter()))
 
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-            self.found["made"] += 1
             self.found["training"].append(take_peak())
             if control.should_save and job.counts_bytes:
                 wait_for_idle_link(job.seconds)

@@ -7,7 +7,6 @@ import itertools
 import json
 import math
 import os
-import time
 from typing import Any
 
 import torch
@@ -18,6 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from benchmarks.support.ordinary_workloads import Workload
+from benchmarks.support.padding import pad_before_backward
 
 PLAIN_WAYS = ("alone", "ddp", "node means")
 """The ways without Quorate."""
@@ -118,16 +118,14 @@ def train(
     loader = DataLoader(rows, size, shuffle=sampler is None, sampler=sampler, drop_last=sampler is None)
     per_epoch = math.ceil(len(loader) * share)
     schedule = work.make_schedule(work.optimizer, work.epochs * per_epoch)
+    compute_padded_loss = pad_before_backward(work.model, compute_loss, step)
     with _distribute(work, way, work.epochs * per_epoch):
         for epoch in range(work.epochs):
             if sampler is not None:
                 sampler.set_epoch(epoch)
             for indices in quorate.split_work(loader) if split else itertools.islice(loader, per_epoch):
-                began = time.thread_time()
                 work.optimizer.zero_grad()
-                loss = compute_loss(indices)
-                time.sleep(max(0, step - 3 * (time.thread_time() - began)))  # the backward pass takes twice as long
-                loss.backward()
+                compute_padded_loss(indices).backward()
                 if work.clip:
                     nn.utils.clip_grad_norm_(work.model.parameters(), work.clip)
                 work.optimizer.step()

@@ -19,6 +19,35 @@ def _read_queued_seconds() -> float:
     return int(_SCHEDULER.read_text().split()[1]) / 1e9 if _SCHEDULER.exists() else 0.0
 
 
+class _Calls:
+    """Counts the forward passes that a model's layers really make; `split_work` answers a repeated one from memory."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.count = 0
+        for each in model.modules():
+            if next(each.parameters(recurse=False), None) is not None:
+                each.register_forward_pre_hook(self._note)
+
+    def _note(self, *_: Any) -> None:
+        self.count += 1
+
+
+def pad_before_backward(model: nn.Module, compute_loss: Callable[..., Tensor], seconds: float) -> Callable[..., Tensor]:
+    """Return a loss function whose passes take some seconds. All sleep comes before the first gradient."""
+    calls = _Calls(model)
+
+    def compute(*arguments: Any) -> Tensor:
+        count = calls.count
+        began = time.thread_time()
+        loss = compute_loss(*arguments)
+        spare = max(0.0, seconds - 3 * (time.thread_time() - began))  # the backward pass takes twice as long
+        time.sleep(spare / 3 * (calls.count > count))
+        loss.register_hook(lambda _: time.sleep(2 * spare / 3))
+        return loss
+
+    return compute if seconds else compute_loss
+
+
 class Padding:
     """Makes each micro-batch take some seconds: a third in the forward pass, and two thirds in the backward pass.
 
@@ -32,6 +61,7 @@ class Padding:
 
     def __init__(self, model: nn.Module, seconds: float) -> None:
         self._seconds = seconds
+        self._calls = _Calls(model)
         self._spare = 0.0  # of this micro-batch, beside the model's computing
         self._owed = 0.0
         self._queued = 0.0
@@ -50,8 +80,11 @@ class Padding:
             return compute_loss(*arguments, **settings)
         self._owed = max(0.0, self._owed)
         self._queued = _read_queued_seconds()
+        count = self._calls.count
         began = time.thread_time()
         loss = compute_loss(*arguments, **settings)
+        if self._calls.count == count:
+            return loss
         computed = self._over_forward * (time.thread_time() - began)
         self._spare = max(0.0, self._seconds - computed)
         self._sleep(1 / 3)

@@ -12,7 +12,6 @@ import json
 import math
 import os
 import sysconfig
-import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -20,11 +19,13 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.utils.data import DataLoader
 
 import quorate
 from benchmarks.support import ordinary_workloads as ordinary
 from benchmarks.support.figures import data_folder
 from benchmarks.support.ordinary_workloads import Rows
+from benchmarks.support.padding import pad_before_backward
 
 PARTIES = 8
 QUESTIONS = ("banking77/train.csv", "banking77/test.csv")
@@ -172,7 +173,8 @@ class Banks(ordinary.Workload):
 def draw_batches(rows: Tensor, size: int) -> Iterator[Tensor]:
     """Yield batches of some rows without end."""
     while True:
-        yield from rows[torch.randperm(len(rows))][: len(rows) // size * size].view(-1, size)
+        batches = rows[torch.randperm(len(rows))][: len(rows) // size * size].view(-1, size)
+        yield from DataLoader(batches, None, generator=torch.Generator())  # whose batches `split_work` can repeat
 
 
 def count_steps(work: ordinary.Workload, share: float = 1.0) -> int:
@@ -203,13 +205,11 @@ def train(kind: type, way: str, share: float, step: float, seed: int) -> None:
     steps = count_steps(work, share)
     batches = draw_batches(rows, work.batch)
     schedule = work.make_schedule(work.optimizer, steps)
+    compute_loss = pad_before_backward(work.model, work.loss, step)
     with _distribute(work, way, len(rows), steps):
         for _ in quorate.split_work(range(steps)):
-            began = time.thread_time()
             work.optimizer.zero_grad()
-            loss = work.loss(next(batches))
-            time.sleep(max(0, step - 3 * (time.thread_time() - began)))  # the backward pass takes twice as long
-            loss.backward()
+            compute_loss(next(batches)).backward()
             if work.clip:
                 nn.utils.clip_grad_norm_(work.model.parameters(), work.clip)
             work.optimizer.step()

@@ -37,6 +37,28 @@ def restore(before: tuple[Any, ...]) -> None:
     random.setstate(before[2])
 
 
+class RandomState:
+    """The present states of the generators of torch, NumPy and Python, and of a device's."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._generators = _torch_generators(device)
+        self._of_torch = [each.get_state() for each in self._generators]
+        self._of_numpy: Any = np.random.get_state()
+        self._of_python = random.getstate()
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, RandomState) or not all(map(torch.equal, self._of_torch, other._of_torch)):
+            return False
+        return self._of_python == other._of_python and all(map(np.array_equal, self._of_numpy, other._of_numpy))
+
+    def restore(self) -> None:
+        """Set the generators to these states."""
+        for each, state in zip(self._generators, self._of_torch, strict=True):
+            each.set_state(state)
+        np.random.set_state(self._of_numpy)
+        random.setstate(self._of_python)
+
+
 @contextmanager
 def preserve_rng_state(device: torch.device | str) -> Iterator[None]:
     """Restore torch's CPU generator, and the device's generator if it is a GPU, when the context exits."""

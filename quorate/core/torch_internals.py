@@ -10,7 +10,7 @@ import copy
 import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import cache
 from importlib import import_module
@@ -82,12 +82,14 @@ require_attributes(
     "ops.aten._unsafe_view",
     "_C.DisableTorchFunction",
     "_C.DisableTorchFunctionSubclass",
+    "_C._autograd._top_saved_tensors_default_hooks",
     "_C._are_functorch_transforms_active",
     "_C._current_graph_task_id",
     "_C._disabled_torch_function_impl",
     "_amp_foreach_non_finite_check_and_unscale_",
     "_foreach_copy_",
     "_foreach_div_",
+    "_foreach_mul",
     "_foreach_mul_",
     "_foreach_norm",
     "_foreach_zero_",
@@ -162,6 +164,7 @@ DisableTorchFunctionSubclass = torch._C.DisableTorchFunctionSubclass
 
 # What `__torch_function__` and `__torch_dispatch__` receive as their function.
 foreach_zero_ = torch._foreach_zero_
+foreach_mul = torch._foreach_mul
 foreach_mul_ = torch._foreach_mul_
 foreach_div_ = torch._foreach_div_
 check_and_unscale_ = torch._amp_foreach_non_finite_check_and_unscale_
@@ -412,6 +415,26 @@ def get_backward_pass_id() -> int:
 def call_after_backward(function: Callable[[], None]) -> None:
     """Call a function when the running backward pass has computed all gradients."""
     torch.autograd.Variable._execution_engine.queue_callback(function)
+
+
+def has_saved_tensors_hooks() -> bool:
+    """Return whether hooks get the tensors that autograd saves now, as within a checkpoint."""
+    return torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
+
+
+@cache
+def _list_saved_names(kind: Any) -> list[str]:
+    return [each for each in dir(kind) if each.startswith("_raw_saved_")]
+
+
+def release_saved_tensors(node: Any) -> None:
+    """Drop the tensors that a node of autograd has saved, unless they are gone, or have hooks already."""
+    for name in _list_saved_names(node.__class__):
+        with suppress(RuntimeError):
+            saved = getattr(node, name)
+            for each in saved if isinstance(saved, tuple) else [saved]:
+                with suppress(RuntimeError):
+                    each.register_hooks(lambda tensor: None, lambda nothing: nothing)
 
 
 RUN_BACKWARD = "_engine_run_backward"

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import copy
-import inspect
-import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
 from itertools import groupby, islice
 from math import ceil
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from quorate.core.errors import QuorateError
 from quorate.loops.loop import Loop
@@ -22,50 +20,29 @@ from quorate.loops.work.divider import Divider
 from quorate.loops.work.items import Items, PassItems, read_lap
 from quorate.loops.work.loaders import get_sampler, has_indices
 from quorate.loops.work.passes import Passes
-from quorate.loops.work.stops import INDEX, SHORTEST_PERIOD, STEPS, LoopSource, Stop
 from quorate.loops.work.turns import Pick, shift_picks
 from quorate.loops.work.work import OPEN
 
 _COMPARED = 128  # batches among which repetitions are looked for
-_FOLLOWED_PACKAGES = ("builtins", "torch", "lightning", "transformers", "quorate")
-_CONDITION = re.compile(r"^[^#\n]*\b(?:global_step|batch_idx)\b[ +\-\d)]*(?:%|== *(?![ 0])).*", re.MULTILINE)
-
-
-class Interval(NamedTuple):
-    """Something that a framework does whenever a counter reaches a multiple of `period`.
-
-    Args:
-        name: The framework's setting.
-        period: Less than 1 if the setting is off.
-        value: The counter's present value.
-        kind: A "log" may be skipped if it is very frequent, an "event" only by a federation's latecomer, and the "end"
-            never.
-    """
-
-    name: str
-    period: int
-    value: int
-    kind: Literal["log", "event", "end"] = "event"
-    counts_batches: bool = False
 
 
 class Counters(Protocol):
     """The counters of a framework."""
 
+    counts_micro_batches: bool
+    """Whether it counts the other workers' micro-batches without running their iterations."""
+
     def get_step(self) -> int:
         """Return the global step."""
 
-    def list_intervals(self) -> list[Interval]:
-        """Return the intervals, with the counts of this moment."""
-
-    def skip(self, batches: int, steps: int) -> None:
-        """Count batches and global steps whose work the other workers have done."""
+    def get_last_step(self) -> int:
+        """Return the global step at which training ends; less than 1 if there is none."""
 
     def get_accumulation(self) -> int | None:
         """Return the batches of a step; None if the script's own code decides when it steps."""
 
-    def skip_micro_batches(self, batches: int) -> None:
-        """Count batches before the present one, within a step that the workers divide."""
+    def skip(self, batches: int, steps: int) -> None:
+        """Count the batches and global steps that a federation has done before this worker came."""
 
 
 def require_flag(split_work: object) -> None:
@@ -120,6 +97,8 @@ class Epoch:
         taken: The number of batches that this worker has had before `first`.
     """
 
+    are_counts = False
+
     def __init__(self, passes: Passes, items: PassItems, counters: Counters, first: int, taken: int) -> None:
         self._passes = passes
         self._counters = counters
@@ -132,22 +111,21 @@ class Epoch:
         self.position = first
         """The number of batches that one machine would have had."""
         self._begin_stride()
-        if accumulation := counters.get_accumulation():
-            passes.divider.shape.declare(accumulation, accumulation - 1)
-        self._pass: Any = passes.run(self, first, self._describe_batch_intervals(), self._skip)
+        divider = passes.divider
+        divider.runs_all_iterations = not counters.counts_micro_batches
+        accumulation = counters.get_accumulation()
+        if accumulation and counters.counts_micro_batches:
+            divider.shape.declare(accumulation)
+        elif accumulation:
+            divider.shape.expect(accumulation)
+        self._pass = passes.run(self, first, self._skip)
 
-    def _describe_batch_intervals(self) -> LoopSource:
-        """Return the batches after which the framework does something, which a divided step must not skip."""
-        intervals = [each for each in self._counters.list_intervals() if each.counts_batches and each.period > 0]
-        stops = [Stop(INDEX, self._first - 1 - each.value, each.period) for each in intervals if each.kind != "log"]
-        return LoopSource([], within_steps=stops)
-
-    def take_step(self) -> list[tuple[Any, float]]:
-        """Return the batches of a divided step at once, each with its scale; only the first one of a whole step."""
+    def take_step(self) -> list[tuple[Any, bool]]:
+        """Return the batches of a divided step at once, each with whether it is real; only the first of a whole one."""
         divider = self._passes.divider
-        taken = [(each, divider.scale) for each in islice(self, 1)]
+        taken = [(each, divider.turn.role.is_real) for each in islice(self, 1)]
         while divider.turns:
-            taken.append((next(self), divider.scale))
+            taken.append((next(self), divider.turn.role.is_real))
         return taken
 
     @property
@@ -187,17 +165,18 @@ class Epoch:
 
     @property
     def last_reachable(self) -> int:
-        """The furthest position at which the pass may go on without missing anything that the framework does."""
+        """The furthest position at which the pass may go on; the last step is always computed."""
         batches, steps = self._measure_stride()
         positions = [self._items.last_reachable]
-        for each in self._counters.list_intervals():
-            size = batches if each.counts_batches else steps
-            is_frequent_log = each.kind == "log" and each.period < SHORTEST_PERIOD
-            is_done_by_others = each.kind != "end" and self._passes.skips_stops
-            if each.period > 0 and size and not is_frequent_log and not is_done_by_others:
-                distance = (-1 - each.value) % each.period
-                positions.append(self.position + distance // size * batches)
+        left = self._counters.get_last_step() - self._counters.get_step()
+        if left > 0 and steps:
+            positions.append(self.position + (left - 1) * batches // steps)
         return min(positions) - self._first
+
+    def reach(self, position: int) -> None:
+        """See `PassItems`."""
+        self._items.reach(self._first + position)
+        self.position = self._first + position + 1
 
     def take(self, position: int) -> Any:
         """See `Items.take`."""
@@ -241,16 +220,13 @@ class Epoch:
         self._stride_step = self._counters.get_step()
 
     def _measure_stride(self) -> tuple[int, int]:
-        """Return the batches and global steps of the last step; Lightning counts one for each optimizer."""
+        """Return the batches and global steps since the last real step; Lightning counts one for each optimizer."""
         return self.position - self._stride_position, self._counters.get_step() - self._stride_step
 
     def _skip(self, skipped_batches: int, skipped_steps: int) -> None:
-        if skipped_batches and not skipped_steps:
-            self._counters.skip_micro_batches(skipped_batches)
-            return
         batches, steps = self._measure_stride()
         self.position += skipped_batches
-        self._counters.skip(skipped_batches, skipped_batches // batches * steps)
+        self._counters.skip(skipped_batches, skipped_batches * steps // batches)
         self._begin_stride()
 
 
@@ -258,21 +234,19 @@ class Epochs:
     """The epochs within the innermost `quorate.distributed`.
 
     Args:
-        hook_owners: The callbacks and other objects whose methods may test the counters.
         stack: A stack that is closed when training ends.
         calls_schedulers: False if `Counters.skip` does that.
     """
 
-    def __init__(
-        self, counters: Counters, hook_owners: Iterable[object], stack: ExitStack, calls_schedulers: bool = True
-    ) -> None:
+    def __init__(self, counters: Counters, stack: ExitStack, calls_schedulers: bool = True) -> None:
         self._calls_schedulers = calls_schedulers
         self._work = OPEN.get()[-1]
         self._counters = counters
-        self._hook_owners = hook_owners
         self._clock = self._work.script.clock
         self.processes = self._work.processes
-        self._warn = self.processes.warn
+        self.repeated_steps = self._work.script.repeated_steps
+        self.data_seed: int | None = None
+        """That of the order of the data, if the framework has one for this purpose."""
         self.current: Epoch | None = None
         self._passes: Passes | None = None
         optimizer = self._work.script.optimizers[0]
@@ -305,10 +279,12 @@ class Epochs:
     def can_split(self, loader: Any) -> bool:
         """Return whether all processes have the whole data. The first call is a collective, and starts the clock."""
         if self._passes is None:
-            stops = [Stop(STEPS, 0, each.period) for each in self._counters.list_intervals()]
-            self._passes = self._work.open_passes(loader, LoopSource(stops), self._calls_schedulers)
+            self._passes = self._work.open_passes(loader, self._calls_schedulers)
             if self._passes is not None:
                 self._check_script(loader)
+                if self.data_seed is not None:
+                    self._passes.place = self._passes.place._replace(seed=self.data_seed)
+                self._passes.wait_for_slowest("the loop is a framework's; with `federation=`, nobody waits")
                 if self._work.compared > 1:
                     self._work.ask_about_division("a script for DDP may divide its batch")
         return self._passes is not None
@@ -332,12 +308,8 @@ class Epochs:
         self.current = None
 
     def _check_script(self, loader: Any) -> None:
-        if not self._work.are_alike:  # a framework makes collective calls at these steps
-            raise QuorateError(
-                "the epochs differ between the processes, in their length or in the steps at which they log, validate"
-                " or save",
-                "give all the same data and intervals",
-            )
+        if not self._work.are_alike:  # a framework makes collective calls at their ends
+            raise QuorateError("the epochs of the processes differ in their length", "give all the same data")
         if hasattr(loader, "load_state_dict") or isinstance(loader, Iterator):
             raise QuorateError(
                 f"`split_work` reads the data several times in an epoch, but a `{type(loader).__name__}` keeps its own"
@@ -349,18 +321,6 @@ class Epochs:
                 "the loader repeats each batch, as for the generations of TRL's trainers, so `split_work` would give"
                 " the workers the same ones, and leave others out",
                 "leave out `split_work`",
-            )
-        for each in self._counters.list_intervals():
-            if each.kind != "end" and 0 < each.period < SHORTEST_PERIOD:
-                effect = "leaves out the logs of skipped steps" if each.kind == "log" else "can skip few steps"
-                self._warn(
-                    f"with an interval of {each.period} for `{each.name}`, `split_work` {effect}; use"
-                    f" {SHORTEST_PERIOD} or more"
-                )
-        for condition in _find_conditions(self._hook_owners):
-            self._warn(
-                f"{condition} may miss its step, since hooks don't run for the steps that `split_work` skips; compare"
-                " with the next step that is due, as in `global_step >= due`"
             )
 
 
@@ -374,14 +334,3 @@ def _repeats_batches(loader: Any) -> bool:
     counts = Counter(map(repr, read_lap(get_sampler(loader), 0, _COMPARED)))
     repeated = sum(each for each in counts.values() if each > 1)
     return len(counts) > 1 and repeated >= counts.total() - 1
-
-
-def _find_conditions(owners: Iterable[object]) -> Iterator[str]:
-    """Yield the lines in the script's own classes that wait for an exact value of a counter."""
-    for kind in dict.fromkeys(kind for each in owners for kind in type(each).__mro__):
-        if kind.__module__.partition(".")[0] in _FOLLOWED_PACKAGES:
-            continue
-        for method in filter(inspect.isfunction, vars(kind).values()):
-            with suppress(OSError, TypeError):  # its source is unknown
-                for line in _CONDITION.findall(inspect.getsource(method)):
-                    yield f"`{line.strip()}` in `{method.__qualname__}`"

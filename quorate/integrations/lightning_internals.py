@@ -90,25 +90,9 @@ def only_updates_batch_norm(trainer: Any) -> bool:
     return bool(_read(trainer, "fit_loop._skip_backward"))
 
 
-def get_logged_step(epoch_loop: Any) -> int:
-    """Return the step that loggers get."""
-    return int(_read(epoch_loop, "_batches_that_stepped"))
-
-
 def advance_logged_step(epoch_loop: Any, steps: int) -> None:
-    """Add to that step."""
-    epoch_loop._batches_that_stepped = get_logged_step(epoch_loop) + steps
-
-
-def zero_gradients(epoch_loop: Any, optimizer: Any, batch_idx: int) -> None:
-    """Reset the gradients as automatic optimization does, with its hooks."""
-    _read(epoch_loop.automatic_optimization, "_on_before_zero_grad")(optimizer)
-    _read(epoch_loop.automatic_optimization, "_optimizer_zero_grad")(batch_idx, optimizer)
-
-
-def get_checkpoint_interval(callback: Any) -> int:
-    """Return the argument `every_n_train_steps` of a `ModelCheckpoint`; 0 if it has none."""
-    return int(_read(callback, "_every_n_train_steps"))
+    """Add to the step that loggers get."""
+    epoch_loop._batches_that_stepped = _read(epoch_loop, "_batches_that_stepped") + steps
 
 
 def get_average_model(callback: Any) -> Any:

@@ -15,7 +15,7 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from quorate.core.errors import QuorateError
 from quorate.core.library_versions import is_older, require_attributes
 from quorate.integrations import lightning_internals as internals
-from quorate.integrations.epochs import Epochs, Interval, limit_batches
+from quorate.integrations.epochs import Epochs, limit_batches
 from quorate.loops.script.hooks import replace_attributes
 
 _WEIGHT_AVERAGING: Any = () if is_older("lightning", "2.6") else callbacks.WeightAveraging
@@ -55,7 +55,7 @@ def require_splittable(trainer: Trainer) -> None:
     require_attributes("lightning", trainer.fit_loop, "max_batches")
     if is_param_in_hook_signature(trainer.lightning_module.training_step, "dataloader_iter", explicit=True):
         raise QuorateError(
-            "`split_work` can't skip batches that `training_step` takes from `dataloader_iter` itself",
+            "`split_work` can't deal out batches that `training_step` takes from `dataloader_iter` itself",
             "use `training_step(self, batch, batch_idx)`",
         )
 
@@ -63,7 +63,7 @@ def require_splittable(trainer: Trainer) -> None:
 def follow_clock(trainer: Trainer, stack: ExitStack) -> None:
     """Run the trainer's epochs by the clock of the open loop, until the stack is closed."""
     is_automatic = trainer.lightning_module.automatic_optimization
-    epochs = Epochs(_Counters(trainer), [trainer.lightning_module, *trainer.callbacks], stack, not is_automatic)
+    epochs = Epochs(_Counters(trainer), stack, not is_automatic)
     if is_automatic:
         epochs.set_clock()
     if epochs.has_own_data:
@@ -140,6 +140,8 @@ def _advance(progress: Any, count: int) -> None:
 class _Counters:
     """Lightning's `Counters`."""
 
+    counts_micro_batches = False
+
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
         self._loop = trainer.fit_loop.epoch_loop
@@ -148,39 +150,11 @@ class _Counters:
     def get_step(self) -> int:
         return int(self._trainer.global_step)
 
-    def list_intervals(self) -> list[Interval]:
-        trainer = self._trainer
-        batches = self._loop.batch_progress
-        logged_step = internals.get_logged_step(self._loop)
-        intervals = [
-            Interval("max_steps", trainer.max_steps, trainer.global_step, "end"),
-            Interval("log_every_n_steps", trainer.log_every_n_steps, logged_step, "log", self._is_manual),
-        ]
-        if trainer.enable_validation and isinstance(trainer.val_check_batch, int):
-            counted = batches.total if trainer.check_val_every_n_epoch is None else batches.current
-            intervals.append(
-                Interval("val_check_interval", trainer.val_check_batch, counted.ready, counts_batches=True)
-            )
-        for each in trainer.callbacks:
-            if isinstance(each, callbacks.ModelCheckpoint):
-                steps = internals.get_checkpoint_interval(each)
-                intervals.append(Interval("every_n_train_steps", steps, trainer.global_step))
-        for each in trainer.lr_scheduler_configs:
-            if each.reduce_on_plateau and each.interval == "step":
-                intervals.append(Interval("frequency", each.frequency, batches.current.ready, counts_batches=True))
-        return intervals
+    def get_last_step(self) -> int:
+        return int(self._trainer.max_steps)
 
     def get_accumulation(self) -> int | None:
         return None if self._is_manual else int(self._trainer.accumulate_grad_batches)
-
-    def skip_micro_batches(self, batches: int) -> None:
-        loop = self._loop
-        first = loop.batch_progress.current.ready
-        if self._is_manual:
-            internals.advance_logged_step(loop, batches)
-        elif first % self._trainer.accumulate_grad_batches == 0:  # in which Lightning resets the gradients
-            internals.zero_gradients(loop, self._trainer.optimizers[0], first)
-        _advance(loop.batch_progress, batches)
 
     def skip(self, batches: int, steps: int) -> None:
         loop = self._loop

@@ -25,7 +25,7 @@ class TrainerShards:
     def __init__(self, trainer: Any, has_server: bool) -> None:
         device = trainer.args.device
         machines = [range(dist.get_world_size())] if has_server else list_machines(device)
-        self._ranks = next(each for each in machines if dist.get_rank() in each)
+        self.ranks = next(each for each in machines if dist.get_rank() in each)
         self.is_alone = len(machines) == 1 and not has_server
         """Whether there is no other node, so that the trainer runs as it is."""
         if len(machines) > 1:
@@ -34,8 +34,8 @@ class TrainerShards:
 
     def divide(self, loader: Any) -> Any:
         """Return a plain loader with this process's part of each of its node's batches."""
-        rank = self._ranks.index(dist.get_rank())
-        return prepare_data_loader(loader, num_processes=len(self._ranks), process_index=rank).base_dataloader
+        rank = self.ranks.index(dist.get_rank())
+        return prepare_data_loader(loader, num_processes=len(self.ranks), process_index=rank).base_dataloader
 
 
 def _prepare_within(mesh: DeviceMesh, prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from itertools import chain, islice
 from statistics import fmean
@@ -16,11 +16,12 @@ from transformers import Trainer, optimization
 
 from quorate.core.errors import QuorateError
 from quorate.core.library_versions import require_attributes, require_version
-from quorate.integrations.epochs import Epochs, Interval
+from quorate.integrations.epochs import Epochs
 from quorate.loops.script.hooks import replace_attributes
+from quorate.loops.script.repeats import Role
 from quorate.loops.script.script_objects import find_length
-from quorate.loops.script_warnings import warn_in_script
 from quorate.tasks.models.transformers_internals import (
+    COUNT_TOKENS,
     LOAD_TRAINING_STATE,
     LOG_SAVE_EVALUATE,
     RUN_EPOCH,
@@ -38,11 +39,9 @@ def _require_splittable(trainer: Trainer) -> None:
             '`train_sampling_strategy="batch_rebalance"` divides the data itself, so `split_work` can\'t',
             'train_sampling_strategy="group_by_length"',
         )
-    if args.data_seed not in (None, args.seed):
-        warn_in_script("with `split_work`, `seed` orders the data, and not `data_seed`")
     if hasattr(args, "num_generations"):
         raise QuorateError(
-            f"`{type(trainer).__name__}` shares its generations among processes and steps, so no batch can be skipped",
+            f"`{type(trainer).__name__}` shares its generations among processes and steps, so each needs all batches",
             "leave out `split_work`",
         )
 
@@ -137,27 +136,30 @@ class TrainerWork:
     """Gives a trainer this worker's batches, and is its `Counters`.
 
     Args:
-        divide: Returns this process's part of a loader, if several processes together are one machine.
+        shards: The `TrainerShards`, if several processes together are one machine.
         is_party: Whether the trainer has `samples`.
 
     Raises:
-        QuorateError: If the trainer's batches can't be skipped.
+        QuorateError: If the trainer's batches can't be dealt out.
     """
 
+    counts_micro_batches = True
     _loader: _WholeLoader
     _epochs: Epochs
 
-    def __init__(self, trainer: Trainer, divide: Callable[[Any], Any] | None = None, is_party: bool = False) -> None:
+    def __init__(self, trainer: Trainer, shards: Any = None, is_party: bool = False) -> None:
         _require_splittable(trainer)
         self._party = _PartyEpochs(trainer) if is_party else None
-        self._divide = divide
+        self._shards = shards
         self._trainer = trainer
         self._skipped = 0  # the steps just before the present one
-        self._scales: deque[float | None] = deque()  # of a divided step's next batches; None: another worker has it
+        self._are_real: deque[bool | None] = deque()  # of a divided step's next batches; None: another worker has it
+        self._losses: list[torch.Tensor] = []  # of the last step that was computed
+        self._is_split = False
         self._has_partial_loss = False  # since the processes have shared the micro-batches of a step
         self._logged_step = -1
         self.scale = 1.0
-        """The factor with which the present batch's loss counts."""
+        """The batches of one machine for which the present batch counts."""
 
     @property
     def is_party(self) -> bool:
@@ -167,10 +169,13 @@ class TrainerWork:
     def attach(self) -> AbstractContextManager[None]:
         """Return the context in which to run `trainer.train`."""
         trainer = self._trainer
-        require_attributes("transformers", trainer, LOG_SAVE_EVALUATE)
+        require_attributes("transformers", trainer, LOG_SAVE_EVALUATE, COUNT_TOKENS)
         return replace_attributes(
             trainer,
             **{LOG_SAVE_EVALUATE: partial(self._average_loss_after_epoch, getattr(trainer, LOG_SAVE_EVALUATE))},
+            **{COUNT_TOKENS: partial(self._count_seen_tokens, getattr(trainer, COUNT_TOKENS))},
+            floating_point_ops=partial(self._count_operations, trainer.floating_point_ops),
+            get_total_train_batch_size=partial(self._count_samples, trainer.get_total_train_batch_size),
             get_train_dataloader=partial(self._make_loader, trainer.get_train_dataloader),
             get_resumed_dataloader=_WholeLoader.resume,
             get_batch_samples=partial(self._take_batches, trainer.get_batch_samples),
@@ -182,7 +187,8 @@ class TrainerWork:
         """Follow the clock of the open loop, until the stack is closed."""
         trainer = self._trainer
         self._loader = trainer.callback_handler.train_dataloader
-        self._epochs = Epochs(self, [trainer, *trainer.callback_handler.callbacks], stack)
+        self._epochs = Epochs(self, stack)
+        self._epochs.data_seed = trainer.args.data_seed
         self._epochs.set_clock()
         if self._party is not None and self._epochs.has_own_data:
             self._loader.length = self._epochs.count_batches(self._loader.loader)
@@ -191,66 +197,119 @@ class TrainerWork:
         scheduler = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)
         if not isinstance(scheduler, LRScheduler | optimization.GreedyLR):
             raise QuorateError(
-                f"`split_work` can't call a `{type(scheduler).__name__}` for the steps that it skips",
+                f"`split_work` can't call a `{type(scheduler).__name__}` for the steps that a latecomer skips",
                 "use a subclass of `torch.optim.lr_scheduler.LRScheduler`",
             )
 
     def _make_loader(self, make: Callable[[], Any]) -> _WholeLoader:
         with replace_attributes(self._trainer.accelerator, prepare_data_loader=lambda loader, *_, **__: loader):
             loader = make()
-        return _WholeLoader(loader if self._divide is None else self._divide(loader))
+        return _WholeLoader(loader if self._shards is None else self._shards.divide(loader))
+
+    @property
+    def _workers(self) -> int:
+        """The trainer's processes of which each stands for one machine; those of a sharded model do so together."""
+        return int(self._trainer.accelerator.num_processes) // (1 if self._shards is None else len(self._shards.ranks))
+
+    def _count_alone(self) -> AbstractContextManager[None]:
+        """Return a context in which the trainer counts only its own tokens, and leaves each loss as it is."""
+        if not self._is_split or self.is_party:
+            return nullcontext()
+        return replace_attributes(self._trainer.args, average_tokens_across_devices=False)
 
     def _take_batches(
         self, take: Callable[..., Any], epoch_iterator: Iterator[Any], num_batches: int, device: Any
     ) -> Any:
         self._skipped = 0
-        self._scales.clear()
-        if not self._epochs.can_split(self._loader.loader):
+        self._are_real.clear()
+        self._is_split = self._epochs.can_split(self._loader.loader)
+        if not self._is_split:
             return take(epoch_iterator, num_batches, device)
         epoch = self._epochs.current or self._epochs.begin(self._loader.loader, self._loader.first)
         taken = epoch.take_step()
-        if not taken or not epoch.divider.is_dividing:
-            return take(chain((batch for batch, _ in taken), epoch), num_batches, device)
-        # The trainer counts its batches to tell when it steps. So it gets all, but only computes the last ones.
-        left_out = epoch.divider.count_micro_batches() - len(taken)
-        self._scales.extend([None] * left_out + [scale for _, scale in taken])
-        self._has_partial_loss |= epoch.divider.is_in_order
         batches = [batch for batch, _ in taken]
-        return [batches[0]] * left_out + batches, self._count_tokens(take, taken, epoch.divider.is_in_order, device)
+        if self._epochs.repeated_steps.is_open:
+            return batches + list(islice(epoch, num_batches - len(batches))), None
+        self._losses = []
+        if not taken or not epoch.divider.is_dividing:
+            with self._count_alone():
+                batches, tokens = take(chain(batches, epoch), num_batches, device)
+            return batches, self._average_tokens(tokens, 1.0, is_exact=False)
+        # The trainer counts its batches to tell when it steps. So it gets all, but only computes the last ones.
+        divider = epoch.divider
+        left_out = max(0, len(divider.step) - len(taken))
+        self._are_real.extend([None] * left_out + [is_real for _, is_real in taken])
+        self._has_partial_loss |= divider.is_in_order
+        own = [batch for batch, is_real in taken if is_real]
+        with self._count_alone():
+            _, tokens = take(iter(own), len(own), device)
+        is_exact = divider.are_all_dividing
+        factor = divider.part.factor
+        if divider.step:
+            tokens = self._average_tokens(tokens, factor if is_exact else 1 / divider.share, is_exact)
+        elif (tokens := self._average_tokens(tokens, float(factor > 0), is_exact)) is not None and is_exact:
+            tokens = tokens * (factor or 1.0)  # a cut batch counts by its tokens, in place of its rows
+        if tokens is not None and divider.is_in_order and not is_exact:
+            divider.divisor.note_denominator(float(tokens.flatten()[0]))
+        return [batches[0]] * left_out + batches, tokens
 
-    def _count_tokens(
-        self, take: Callable[..., Any], taken: list[tuple[Any, float]], is_exact: bool, device: Any
-    ) -> Any:
-        """Return the trainer's `num_items_in_batch` for a divided step, with which its scaled losses add up."""
-        args = self._trainer.args
-        own = [batch for batch, scale in taken if scale]
-        with replace_attributes(args, average_tokens_across_devices=False):  # which would gather in every step
-            _, tokens = take(iter(own or [taken[0][0]]), max(1, len(own)), device)
-        if tokens is None:
-            return None
+    def _average_tokens(self, tokens: Any, factor: float, is_exact: bool) -> Any:
+        """Return the trainer's `num_items_in_batch`, given this process's tokens and their factor.
+
+        Args:
+            is_exact: Whether the mean of all workers' products is the count of the whole step.
+        """
         processes = self._epochs.processes
-        mean = float(torch.as_tensor(tokens).flatten()[0]) if own else 0.0
-        if args.average_tokens_across_devices and processes.shards > 1:
-            mean = fmean(processes.gather(mean))
+        joins_shards = self._trainer.args.average_tokens_across_devices and processes.shards > 1 and not self.is_party
+        if tokens is None or (factor == 1 and not is_exact and not joins_shards):
+            return tokens
+        tokens = torch.as_tensor(tokens)
+        count = factor * float(tokens.flatten()[0])
+        if joins_shards:
+            count = fmean(processes.gather(count))
         elif is_exact:
-            mean = fmean(processes.gather_replicas(mean))
-        if is_exact and self._epochs.current is not None:
-            self._epochs.current.divider.weigh_by_count(mean)
-        mean = mean or 1.0  # a federation's worker may have no share of the step
-        total = mean * (max(scale for _, scale in taken) or 1.0)
-        if args.average_tokens_across_devices:  # the trainer multiplies each loss by that number
-            total *= self._trainer.accelerator.num_processes
-        return torch.full_like(torch.as_tensor(tokens), total, dtype=torch.float32)
+            count = fmean(processes.gather_replicas(count))
+        return torch.full_like(tokens, count or 1.0, dtype=torch.float32)
 
     def _run_training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Count the loss for the skipped steps, too: the trainer divides the sum by a difference of global steps."""
-        scale = self._scales.popleft() if self._scales else 1.0
-        if scale is None:
+        """Return a batch's share of the step's loss, which the trainer adds up."""
+        self.scale = 1.0
+        if self._epochs.current is None:
+            return step(*args, **kwargs)
+        if self._epochs.repeated_steps.is_open:
+            self._epochs.repeated_steps.show_gradients()
+            return sum(self._losses) / self._trainer.current_gradient_accumulation_steps
+        divider = self._epochs.current.divider
+        is_real = self._are_real.popleft() if self._are_real else True
+        self.scale = divider.part.factor if is_real else 0.0
+        if is_real is None:
             return torch.zeros((), device=self._trainer.args.device)
-        self.scale = scale
-        if self._epochs.current is not None:
-            self._epochs.current.divider.scale = scale
-        return step(*args, **kwargs) * (scale * (1 + self._skipped))
+        divider.repeats.begin(Role(is_real))
+        with self._count_alone():
+            self._losses.append(step(*args, **kwargs) * self.scale)
+        divider.repeats.end()
+        return self._losses[-1] * (1 + self._skipped)  # the trainer divides its sum by a difference of global steps
+
+    @property
+    def _weight(self) -> float:
+        """That of the present batch in a count that the trainer adds up over its processes."""
+        return self.scale / self._workers if self._is_split else 1.0
+
+    def _count_operations(self, count: Callable[[Any], int], inputs: Any) -> float:
+        return self._weight * count(inputs)
+
+    def _count_seen_tokens(self, count: Callable[[Any], None], inputs: Any) -> None:
+        accelerator = self._trainer.accelerator
+        gather = accelerator.gather
+
+        def add_up(tokens: torch.Tensor) -> torch.Tensor:
+            return gather(tokens.double() * self._weight).sum().round().long()  # type: ignore[no-any-return]
+
+        with replace_attributes(accelerator, gather=add_up):
+            count(inputs)
+
+    def _count_samples(self, count: Callable[[Any], int], args: Any) -> int:
+        return count(args) // self._workers
 
     def _average_loss_after_epoch(self, log: Callable[..., Any], loss: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
         """Give the trainer's sum of losses the mean of all processes, which it takes for its logs, but not its result.
@@ -280,25 +339,13 @@ class TrainerWork:
         """See `Counters`."""
         return int(self._trainer.state.global_step)
 
-    def list_intervals(self) -> list[Interval]:
+    def get_last_step(self) -> int:
         """See `Counters`."""
-        args = self._trainer.args
-        state = self._trainer.state
-        intervals = [Interval("max_steps", state.max_steps, state.global_step, "end")]
-        if args.logging_strategy == "steps":
-            intervals.append(Interval("logging_steps", int(state.logging_steps), state.global_step, "log"))
-        if args.eval_strategy == "steps":
-            intervals.append(Interval("eval_steps", int(state.eval_steps), state.global_step))
-        if args.save_strategy == "steps":
-            intervals.append(Interval("save_steps", int(state.save_steps), state.global_step))
-        return intervals
+        return int(self._trainer.state.max_steps)
 
     def get_accumulation(self) -> int:
         """See `Counters`."""
         return int(self._trainer.args.gradient_accumulation_steps)
-
-    def skip_micro_batches(self, batches: int) -> None:
-        """Do nothing, since the trainer gets stand-ins for them."""
 
     def skip(self, batches: int, steps: int) -> None:
         """See `Counters`."""

@@ -93,9 +93,7 @@ def distribute[AnyTrainer: Trainer](
         is_alone = shards.is_alone
     work = None
     if keeps_loader_whole(split_work, federation, settings) and not is_alone:
-        work = TrainerWork(
-            trainer, None if shards is None else shards.divide, is_party=settings.get("samples") is not None
-        )
+        work = TrainerWork(trainer, shards, is_party=settings.get("samples") is not None)
     callback = _attach(trainer)
     callback._work = work
     arguments = {"program": program, "codec": codec, "timeout": timeout, "federation": federation} | settings

@@ -40,6 +40,7 @@ from quorate.loops.parties.party import read_own_data
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
 from quorate.loops.protection_hints import suggest_protection
 from quorate.loops.rehearsal.recording import find_recording
+from quorate.loops.script.facts import ScriptFacts
 from quorate.loops.script.meshes import find_mesh, require_fully_sharded
 from quorate.loops.script.script_objects import ScriptObjects
 from quorate.loops.script.wrappers import unwrap_model, unwrap_optimizers, wrap_saving
@@ -134,6 +135,10 @@ def distributed(
     scaler: Any = None,
     audited: Any = None,
     summary: str | os.PathLike[str] | None = None,
+    accumulation: int | None = None,
+    reuse_outputs: bool | None = None,
+    data: Literal["same", "split"] | None = None,
+    epochs: int | None = None,
     steps: int | None = _UNSET,
     max_gain: float | None = _UNSET,
     divide: bool | None = _UNSET,
@@ -200,9 +205,8 @@ def distributed(
             worker, which connects only to the federation's server, and may join or leave at any time. The program
             must be "auto", "synchronous_sgd", "streaming_sgd", "local_sgd" or "diloco". All but the second one then
             compress by default, and `timeout` also limits the wait for a server.
-        scheduler: The loop's learning rate scheduler, or a list of them, which `split_work` and a federation keep at
-            the run's place. It may be of any class. None searches for those of `torch.optim.lr_scheduler`, and
-            `split_work` also among the loop's variables.
+        scheduler: The loop's learning rate scheduler, or a list of them, which a federation keeps at the run's place.
+            It may be of any class. None searches for those of `torch.optim.lr_scheduler`.
         sampler: The loop's sampler, loader, or generator of torch, NumPy or `random`, or a list of them, which get new
             seeds if another worker in a federation has the same. None searches for samplers.
         scaler: The loop's `GradScaler`, or a list of them, whose skipped steps a federation counts. None searches.
@@ -210,6 +214,15 @@ def distributed(
         summary: A file to which the first process writes the run's plan and figures as JSON when the loop has ended.
             Pass its "plan" as `program` to repeat the run without any measuring. None: the file that the environment
             variable QUORATE_SUMMARY names, if any.
+        accumulation: The iterations of `split_work` from one step to the next. None counts them in the first steps,
+            and again when they change.
+        reuse_outputs: Whether an iteration whose work another worker does may repeat a batch, and take the model's
+            output from memory. With False, it runs its own forward pass. None checks by value whether a divided step
+            gives the same gradient with these repeats.
+        data: Whether the processes of a group give `split_work` the "same" data, or have "split" them already. None
+            compares their samples.
+        epochs: With `samples`, the number of passes of `split_work`, on which the noise of `privacy` depends unless
+            `steps` is given. None reads it from the `range` around the loop.
         steps: The length of the loop, in one machine's steps. The workers average after that step, so the script's
             last validation and save see the final model. A federation's run ends there. Default: unknown.
         max_gain: The most steps of one machine that a step with `split_work` counts for. It limits how far the
@@ -315,6 +328,8 @@ def distributed(
         raise QuorateError(f"`timeout` must be a number of seconds, got {timeout!r}", "timeout=300")
     if accelerator is not None and not hasattr(accelerator, "save_state"):
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
+    facts = ScriptFacts(accumulation, reuse_outputs, data, epochs)
+    facts.require_valid()
     summary_path = find_summary_path(summary)
     objects = ScriptObjects(scheduler, sampler, scaler, accelerator)
     rehearsal = find_recording(chosen)
@@ -332,7 +347,7 @@ def distributed(
             summary_path = rehearsal.summary_path
             device = "cpu"  # NCCL would need a GPU for each process
         if federation is None:
-            loop = stack.enter_context(_run_in_group(model, optimizer, chosen, device, timeout))
+            loop = stack.enter_context(_run_in_group(model, optimizer, chosen, device, timeout, facts))
         else:
             from quorate.loops.federation.worker.loop import FederatedLoop
 
@@ -342,6 +357,7 @@ def distributed(
             of_worker = (settings.get("run"), own, inner, settings.get("privacy"))
             loop = stack.enter_context(FederatedLoop(model, optimizer, chosen, *arguments, *of_worker))
         step = loop._step
+        step.script.given = step.script.facts = facts
         _read_division(chosen, settings).apply(step.script.division)
         if step.script.division.is_given and federation is None:  # whose loader needs no `split_work`
             step.begin_clock()
@@ -378,9 +394,10 @@ def _summarize(path: Path, work: Work, plan: Mapping[str, Any] | None, error_typ
         plan = {name: each for name, each in {**plan, **chosen}.items() if name not in dropped}
         if is_divided:
             plan["divide"] = True
-    figures = {"steps": work.processes.get_step(), "seconds": work.processes.now()}
+    figures: dict[str, Any] = {"steps": work.processes.get_step(), "seconds": work.processes.now()}
     if work.passes is not None:
         figures |= work.passes.report.figures
+        figures["script"] = {name: each for name, each in work.script.facts._asdict().items() if each is not None}
     write_summary(path, plan, work.processes.workers, figures)
 
 
@@ -428,14 +445,15 @@ def _wrap_saving(accelerator: Any, loop: Loop) -> AbstractContextManager[None]:
 
 @contextmanager
 def _run_in_group(
-    model: nn.Module, optimizer: Any, chosen: LoopSettings, device: str | None, timeout: float | None
+    model: nn.Module, optimizer: Any, chosen: LoopSettings, device: str | None, timeout: float | None, facts: Any = None
 ) -> Iterator[DistributedLoop]:
     """Run a program on the processes of the script's process group."""
     found = _find_device(model)
     began = time.monotonic()
     with ExitStack() as stack:
         node = stack.enter_context(join_processes(found, device or found.type, timeout))
-        require_same(chosen.describe(), "call `quorate.distributed` with the same arguments on all workers", node=node)
+        arguments = chosen.describe() | {"a fact about the script": repr(facts)}
+        require_same(arguments, "call `quorate.distributed` with the same arguments on all workers", node=node)
         chosen.require_runnable(node.size)
         settings: dict[str, Any] = {"exchange": chosen.exchange, "seed": chosen.seed, "steps": chosen.steps}
         settings["bits"] = chosen.bits or None

@@ -88,11 +88,7 @@ class Loop(ABC):
 
     @property
     def gain(self) -> float:
-        """The steps of one machine that the last step was worth; 1 without `quorate.split_work`.
-
-        `quorate.iteration_weight` has the whole number of iterations that the present one stands for.
-        """
-        self._script.clock.was_gain_read = True
+        """The steps of one machine that the last step was worth; 1 without `quorate.split_work`."""
         return self._script.clock.gain
 
     def _adapt_to_framework(self) -> bool:
@@ -102,7 +98,7 @@ class Loop(ABC):
     @property
     @abstractmethod
     def steps(self) -> int:
-        """The number of steps that the run has done, with those that `split_work` or a federation has skipped."""
+        """The number of steps that the run has done, with those that `split_work` or a federation has saved."""
 
     @property
     @abstractmethod

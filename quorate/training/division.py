@@ -17,14 +17,13 @@ class Pieces(NamedTuple):
 
     Args:
         total: Their number; 1 if the step can't be divided.
-        fewest: The fewest that a process can compute; likewise `most`.
+        most: The most that a process computes.
         joined: The processes of a typical worker that average their gradients, and so have one batch together.
         micro_batches: The batches of a usual size that the step has.
         fixed_share: The share of the step's time that does not depend on the number of pieces.
     """
 
     total: int = 1
-    fewest: int = 1
     most: int = 1
     joined: float = 1
     micro_batches: int = 1
@@ -33,16 +32,11 @@ class Pieces(NamedTuple):
     def count_own(self, parts: float) -> int:
         """Return the pieces of each process for at most a number of parts."""
         needed = ceil(self.total / (parts * self.joined) - _ROUNDING)
-        return min(self.most, max(self.fewest, needed))
+        return min(self.most, max(1, needed))
 
     def find_time_share(self, parts: float) -> float:
         """Return the time of a worker's part, relative to that of the whole step."""
         return self.fixed_share + (1 - self.fixed_share) * self.count_own(parts) / self.total
-
-    def can_average(self, processes: float) -> bool:
-        """Return whether a number of processes may divide the step completely, and average their gradients."""
-        least = ceil(self.total / processes - _ROUNDING)
-        return self.total > 1 and (self.fewest < self.most or least >= self.fewest)
 
 
 @dataclass

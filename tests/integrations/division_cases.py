@@ -48,8 +48,8 @@ class Tagger(lightning.LightningModule):
         self.events = []
 
     def forward(self, inputs, labels, num_items_in_batch=None):
-        self.rows.append(len(inputs))
         total = functional.cross_entropy(self.linear(inputs).flatten(0, 1), labels.flatten(), reduction="sum")
+        total.register_hook(lambda _: self.rows.append(len(inputs)))  # which a repeat does not call
         return {"loss": total / (labels.numel() if num_items_in_batch is None else num_items_in_batch)}
 
     def training_step(self, batch):
@@ -148,11 +148,8 @@ def case_a_link_that_gains_nothing_gives_one_machines_model(folder):
         assert torch.allclose(get_weights(model), get_weights(PLAIN[name]), atol=1e-5), name
 
 
-def case_unequal_shares_are_named_and_each_process_has_one_machines_loss(folder):
-    with redirect_stderr(io.StringIO()) as output:
-        loss = fit_trainer(folder, EXACT).loss
-    assert loss == pytest.approx(PLAIN["trainer"].loss, rel=1e-4)
-    assert ("3 processes can't share 7 micro-batches equally" in output.getvalue()) == (dist.get_rank() == 0)
+def case_with_unequal_shares_each_process_has_one_machines_loss(folder):
+    assert fit_trainer(folder, EXACT).loss == pytest.approx(PLAIN["trainer"].loss, rel=1e-4)
 
 
 def case_cut_batches_give_one_machines_model(folder):
@@ -174,4 +171,4 @@ if __name__ == "__main__":
         with tempfile.TemporaryDirectory() as temporary:
             PLAIN[script] = fit(temporary)
     AcceleratorState._reset_state(reset_partial_state=True)
-    run_cases(globals(), ignored="a pass has ended within an accumulation")
+    run_cases(globals())

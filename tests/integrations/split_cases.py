@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-import warnings
 from functools import partial
 
 import pytest
@@ -13,7 +12,7 @@ from accelerate.state import AcceleratorState
 from torch.utils.data import DataLoader, DistributedSampler
 from transformers import TrainerCallback
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from tests.integrations.launch import gather, is_same_on_both, run_cases
 from tests.integrations.split_scripts import ROWS, Stream, fit_lightning, fit_trainer
 
@@ -74,16 +73,16 @@ def case_a_split_loader_is_used_as_it_is(folder):
     assert module.samples == list(sampler)
 
 
-def case_what_cannot_follow_the_clock_is_reported(folder):
+def case_a_callback_sees_every_step_and_what_cannot_follow_the_clock_is_refused(folder):
+    steps = []
+
     class Sample(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
-            control.should_log = state.global_step % 7 == 0
+            steps.append(state.global_step)
 
-    with pytest.warns(QuorateWarning) if dist.get_rank() == 0 else warnings.catch_warnings(action="ignore") as caught:
-        fit_trainer(folder, SYNCHRONOUS, callbacks=[Sample], max_steps=2, logging_steps=1)
-    if dist.get_rank() == 0:
-        for text in ("global_step % 7", "logging_steps"):
-            assert any(text in str(each.message) for each in caught)
+    module = fit_trainer(folder, SYNCHRONOUS, callbacks=[Sample], max_steps=30, logging_steps=1)
+    assert steps == list(range(1, 31))
+    assert len(module.samples) < 26
     with pytest.raises(QuorateError, match="batch_rebalance"):
         fit_trainer(folder, SYNCHRONOUS, train_sampling_strategy="batch_rebalance")
     with pytest.raises(QuorateError, match="keeps its own position"):

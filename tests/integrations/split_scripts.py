@@ -32,9 +32,9 @@ class Module(lightning.LightningModule):
         self.samples = []
 
     def forward(self, labels):
-        if self.training:
-            self.samples += labels.tolist()
         product = (NOISE[labels] @ self.weight).mean()
+        if self.training:  # a repeat calls no such hook
+            product.register_hook(lambda _: self.samples.extend(labels.tolist()))
         return {"loss": 3 + (product - product.detach())}
 
     def training_step(self, batch, _):

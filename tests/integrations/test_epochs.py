@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import ExitStack, nullcontext
 from itertools import islice, product
-from unittest.mock import ANY
 
 import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
 from quorate.core.errors import QuorateError
-from quorate.integrations.epochs import Epochs, Interval, limit_batches, must_stop
+from quorate.integrations.epochs import Epochs, limit_batches, must_stop
+from quorate.loops.step.hooks import StepHooks
 from quorate.programs.rounds.messages import Cursor
 from tests.loops.work.stand_ins import Worker, place_in_federation, run_together
 
@@ -32,9 +32,11 @@ class Stream:
 class Framework(Worker):
     """Its global step rises by `optimizers` after every `accumulation` batches."""
 
-    def __init__(self, *intervals, accumulation=1, optimizers=1, owners=(), checkpoint=None):
+    counts_micro_batches = True
+
+    def __init__(self, last_step=0, accumulation=1, optimizers=1, checkpoint=None):
         super().__init__()
-        self.intervals = intervals
+        self.last_step = last_step
         self.accumulation = accumulation
         self.optimizers = optimizers
         self.batches = 0
@@ -43,16 +45,15 @@ class Framework(Worker):
             self.optimizer.load_state_dict(checkpoint)
         self.stack = ExitStack()
         with self.open() as work:
-            self.epochs = Epochs(self, owners, self.stack)
+            self.epochs = Epochs(self, self.stack)
         HOOKS.push(work._stack)
+        StepHooks(self.optimizer, self._run_step, HOOKS)
 
     def get_step(self):
         return self.global_step
 
-    def list_intervals(self):
-        return [
-            each._replace(value=self.batches if each.counts_batches else self.global_step) for each in self.intervals
-        ]
+    def get_last_step(self):
+        return self.last_step
 
     def get_accumulation(self):
         return self.accumulation
@@ -62,12 +63,13 @@ class Framework(Worker):
         self.global_step += steps
 
     def train(self, loader, first=0, most=None):
-        """Return this worker's batches of an epoch, by the number of batches before them."""
+        """Return the batches that this worker computes in an epoch, by the number of batches before them."""
         assert self.epochs.can_split(loader)
         self.batches = first
         seen = {}
         for batch in islice(self.epochs.begin(loader, first), most):
-            seen[self.batches] = batch
+            if not self.is_repeating:
+                seen[self.batches] = batch
             self.batches += 1
             if self.batches % self.accumulation == 0:
                 self.step()
@@ -92,26 +94,8 @@ def test_the_last_batch_of_a_stream_is_known_to_be_the_last():
     assert [(batch, epoch.is_done) for batch in epoch] == [(batch, batch == 17) for batch in range(18)]
 
 
-@pytest.mark.parametrize(
-    ("interval", "options", "expected"),
-    [
-        (Interval("off", 0, 0), {}, [0, 1, 8, 12, 15]),
-        (Interval("off", -1, 0, "end"), {}, [0, 1, 8, 12, 15]),
-        (Interval("log", 4, 0, "log"), {}, [0, 1, 8, 12, 15]),
-        (Interval("log", 5, 0, "log"), {}, [0, 1, 4, 9, 14, 15]),
-        (Interval("save", 4, 0), {}, [0, 1, 3, 7, 11, 15]),
-        (Interval("save", 1, 0), {}, list(range(16))),
-        (Interval("save", 4, 0), {"optimizers": 0}, [0, 1, 8, 12, 15]),
-        (Interval("save", 15, 0), {"accumulation": 2, "optimizers": 3}, [0, 1, 2, 3, 8, 9, 14, 15]),
-        (Interval("validate", 11, 0, counts_batches=True), {"accumulation": 2}, [0, 1, 2, 3, 10, 11, 14, 15]),
-    ],
-)
-def test_the_batch_that_completes_an_interval_is_run_unless_it_is_for_a_frequent_log(interval, options, expected):
-    assert list(Framework(interval, **options).train(range(16))) == expected
-
-
 def test_a_latecomer_skips_events_but_not_the_end():
-    framework = Framework(Interval("save", 5, 0), Interval("max_steps", 7, 0, "end"))
+    framework = Framework(last_step=7)
     framework.clock.is_behind = True
     assert list(framework.train(range(20), most=3)) == [0, 1, 6]
 
@@ -130,10 +114,10 @@ def test_a_resumed_epoch_continues_with_the_next_batch_of_this_worker():
 
 
 def test_an_epoch_resumes_from_the_checkpoint_of_a_single_machine():
-    framework = Framework(Interval("save", 14, 0))
+    framework = Framework()
     framework.global_step = 9
     framework.epochs.set_clock()
-    assert framework.train(range(26), first=9) == {9: 12, 10: 16, 13: 20, 21: 24, 25: ANY}
+    assert list(framework.train(range(26), first=9).items())[:4] == [(9, 12), (10, 16), (17, 20), (21, 24)]
     assert framework.clock.time == 26
     assert framework.epochs.current.length == 26 - 9
     assert framework.link.warnings == []
@@ -155,18 +139,18 @@ def test_the_end_of_training_ends_the_epoch():
 
 
 def test_a_split_loader_is_left_to_the_framework():
-    framework = Framework(Interval("save", 1, 0))
+    framework = Framework()
     assert not framework.epochs.can_split(DistributedSampler(range(8), 2, 0))
     assert framework.link.warnings == []
 
 
-def test_workers_with_different_intervals_are_refused():
+def test_workers_with_epochs_of_different_lengths_are_refused():
     def begin(rank, gather):
-        framework = Framework(Interval("save", 10 + rank, 0))
+        framework = Framework()
         framework.link.gather = gather
-        framework.epochs.can_split(range(8))
+        framework.epochs.can_split(range(8 + rank))
 
-    assert all("differ between the processes" in str(each) for each in run_together(begin))
+    assert all("differ in their length" in str(each) for each in run_together(begin))
 
 
 def test_a_loader_that_repeats_each_batch_is_refused():
@@ -194,36 +178,6 @@ def test_a_loader_that_keeps_its_position_is_refused():
     for loader in (stateful, iter(range(8))):
         with pytest.raises(QuorateError, match="keeps its own position"):
             Framework().epochs.can_split(loader)
-
-
-def test_intervals_below_five_are_named_once():
-    quiet = [Interval("max_steps", 3, 0, "end"), Interval("off", 0, 0), Interval("rare", 5, 0)]
-    framework = Framework(*quiet, Interval("log", 1, 0, "log"), Interval("save", 4, 0))
-    for _ in range(2):
-        framework.epochs.can_split(range(8))
-    log, save = framework.link.warnings
-    assert "1 for `log`, `split_work` leaves out the logs" in log
-    assert "4 for `save`, `split_work` can skip few steps" in save
-
-
-class Hooks:
-    def on_step(self, global_step, batch_idx):
-        periodic = (global_step + 1) % 10
-        exact = batch_idx == 7
-        first = batch_idx == 0
-        late = global_step >= 7  # and not global_step == 7
-        return periodic, exact, first, late
-
-
-def test_hooks_of_the_script_that_wait_for_an_exact_count_are_named_once():
-    inheriting = type("Inheriting", (Hooks,), {})
-    of_library = type("Library", (), {"__module__": "lightning.pytorch", "on_step": Hooks.on_step})
-    framework = Framework(owners=[of_library(), inheriting(), inheriting()])
-    framework.epochs.can_split(range(8))
-    assert [each.partition(" may miss")[0] for each in framework.link.warnings] == [
-        "`periodic = (global_step + 1) % 10` in `Hooks.on_step`",
-        "`exact = batch_idx == 7` in `Hooks.on_step`",
-    ]
 
 
 @pytest.mark.parametrize("loader", [range(5), DataLoader(range(5)), DataLoader(range(5), batch_size=None)])

@@ -68,7 +68,8 @@ class Module(LightningModule):
         return batch
 
     def training_step(self, batch, batch_idx):
-        self.samples.append((batch["rows"] if isinstance(batch, dict) else batch).tolist())
+        if self.stack is None or not self.worker.is_repeating:
+            self.samples.append((batch["rows"] if isinstance(batch, dict) else batch).tolist())
         self.batch_idx = batch_idx
         self.log("x", 1.0)
         if not self.automatic_optimization:

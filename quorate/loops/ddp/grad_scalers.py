@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.loops.source import search
+from quorate.loops.script import search
 
 
 def has_grad_scaler() -> bool:

@@ -11,8 +11,8 @@ from quorate.loops.group.loads import LoadAdoption
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.outside_state import BufferSync
 from quorate.loops.group.replicated_model import ReplicatedModel
+from quorate.loops.script import search
 from quorate.loops.script.sharding import get_local
-from quorate.loops.source import search
 from quorate.loops.step.watched import WatchedScript
 
 

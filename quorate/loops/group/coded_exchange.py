@@ -67,7 +67,7 @@ class CodedExchange:
                 self._weight = self._find_weight(weights)
             self._copied |= {each: self._gradients.get_gradient(each) for each in bucket.positions}
             with self._time_program():
-                sender.send(bucket, self._gradients.get_dense, self._weight)
+                sender.send(bucket, self._gradients.get_dense, self._weight * self._gradients.get_factor())
 
     def note_zeroing(self) -> None:
         """Note that the loop changes a gradient, which a bucket on trial may hold."""

@@ -261,6 +261,8 @@ class GradientExchange:
         update = buckets.allocate(number)
         marks = self._find_marks(attempt.weights)
         self._gradients.read_update(buckets.places[number], self._get_layout(number), update, marks)
+        if (factor := self._gradients.get_factor()) != 1:
+            update[: self._get_layout(number).parameters.numel].mul_(factor)
         state = buckets.load_state(attempt.state, number)
         if attempt.is_trial:
             state = map_tree(Tensor.clone, state)

@@ -141,9 +141,7 @@ class OptimizerLoop:
         self.record = StepRecord()
         self.trained: dict[str, Tensor] = {}
         """The parameters that the program knows, by name: those that are trainable, or have been."""
-        self.equal = EqualReplicas(
-            training, replicas, lambda: script.unoptimized.names if self.record.has_updated else []
-        )
+        self.equal = EqualReplicas(training, replicas, lambda: script.unoptimized.names)
         self.keeps_gradients = False
         """Whether each process keeps its own gradients, since the caller averages the models."""
         self.is_averaged = True
@@ -229,6 +227,7 @@ class OptimizerLoop:
         gradients = GradientsView(
             layout, parameters, self._get_buffer, self._reads.placeholders, self._exchange_in_place
         )
+        gradients.get_factor = lambda: self._reads.factor
         self._reads.view = gradients
         process = self.everyone.node
         workers = self.equal.replicas.node

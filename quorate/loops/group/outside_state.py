@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 import torch
@@ -251,6 +251,8 @@ class BufferSync:
         """The rank whose buffers count."""
         self.is_paused = False
         """Whether buffers are broadcast only by calls of `synchronize`."""
+        self.hide_calls: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Returns a context whose collective calls don't count as the script's."""
         self._state = state
         self._follows_ddp = follows_ddp
         self._slots = self._find_slots()
@@ -301,7 +303,8 @@ class BufferSync:
 
     def _before_forward(self, module: nn.Module, _: Any) -> None:
         if module.training and torch.is_grad_enabled():  # one process may validate alone
-            self.catch_up()
+            with self.hide_calls():
+                self.catch_up()
 
     def before_ddp_forward(self, wrapper: nn.parallel.DistributedDataParallel) -> None:
         """Broadcast where a DDP wrapper would in training, which is also between the forward passes of one step."""

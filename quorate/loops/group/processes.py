@@ -36,6 +36,10 @@ class GroupProcesses:
         """Return a JSON value of each rank that has the same shard."""
         return self._model.replicas.gather_json(value)
 
+    def count_collectives(self) -> int:
+        """Return 0 if a backend does not count them."""
+        return self._loops[0].training.collectives.count() or 0
+
     def get_step(self) -> int:
         """Return the steps of the optimizer that has made the most, with those before a checkpoint."""
         return self._script.clock.outlook.earlier_steps + max(each.steps for each in self._loops)

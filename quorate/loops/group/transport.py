@@ -287,7 +287,8 @@ class GroupTransport:
         save_whole_files()
         self._prepare_division()
         first = self.loops[0].training
-        first.collectives.is_active = self._traits.chooses_strategy
+        first.collectives.is_active = True
+        self.buffers.hide_calls = first.collectives.ignore
         first.collectives.site = frozenset(model.site)
         for number, loop in enumerate(self.loops):
             training = loop.training
@@ -359,7 +360,7 @@ class GroupTransport:
         if warning:  # only now, since a filter may turn it into an error
             self.processes.warn(warning)
         clock = self._script.clock
-        self._script.uses.finish(all_save, clock.get_length() if clock.is_used else self.loops[0].steps)
+        self._script.uses.finish(all_save, clock.time if clock.is_used else self.loops[0].steps)
 
     def _explain_why_all_lead(self) -> str:
         if len(self.loops) > 1:

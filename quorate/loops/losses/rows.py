@@ -15,7 +15,7 @@ from quorate.core.torch_internals import get_backward_pass_id, get_dataset, get_
 from quorate.loops.losses.means import Mean, Shape
 from quorate.loops.script.hooks import Hook
 from quorate.loops.script.script_objects import find_length
-from quorate.loops.source.search import find_iterators
+from quorate.loops.script.search import find_iterators
 
 
 class _Source(Enum):

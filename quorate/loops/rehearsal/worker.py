@@ -109,7 +109,7 @@ class WorkerRecorder:
             self._made = made
             self._begin_step(1.0 if passes is None else passes.divider.share)
         self._passes[-1] += 1
-        self._losses.add(len(self._steps) - 1, losses, 1.0 if passes is None else passes.divider.scale)
+        self._losses.add(len(self._steps) - 1, losses, 1.0 if passes is None else passes.divider.part.factor)
         yield
 
     def _begin_step(self, share: float) -> None:

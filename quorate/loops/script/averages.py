@@ -19,9 +19,9 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, Dataset
 
 from quorate.core.torch_internals import CHILD_TABLE
+from quorate.loops.script.reachable import read_attributes
 from quorate.loops.script.sharding import get_local, is_sharded
-from quorate.loops.source.reachable import read_attributes
-from quorate.loops.source.variables import has_values
+from quorate.loops.script.variables import has_values
 
 _MOST_ENTRIES = 4096  # of a container that may have a tensor for each parameter
 _FEW_ENTRIES = 16  # of one that may have other objects, such as callbacks

@@ -88,7 +88,7 @@ def _count_loaded_steps(optimizer: Optimizer) -> int:
 
 
 class Clock(WorkClock):
-    """Counts a script's steps, and those that `quorate.split_work` skips."""
+    """Counts a script's steps, and those that `quorate.split_work` saves."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -111,10 +111,7 @@ class Clock(WorkClock):
         """Whether it continues from a checkpoint."""
         self.unclocked_steps = 0
         """The steps of an optimizer that was loaded without a clock, as from a checkpoint of one machine."""
-        self.is_followed = True
-        """False if the script's loop counts its own iterations, and so runs past the time at which it should end."""
         self.was_read = False
-        self.was_gain_read = False
         self.cursor: list[int] = []
         """How far an unfinished pass over a loader with a state is; see `Items`."""
         self.outlook = Outlook()
@@ -139,13 +136,9 @@ class Clock(WorkClock):
             return steps
         return max(self.time, steps) if self.was_loaded else self.time  # a checkpoint may have both counts
 
-    def get_length(self) -> int | None:
-        """Return the steps that one machine would make in a loop that has just ended; None if they are unknown."""
-        return self.time if self.is_followed else None
-
-    def count_skippable(self) -> int:
-        """Return the steps that the script may skip now."""
-        return int(max(self.credit, self.due - self.time))
+    def count_skippable(self, kept: int = 0) -> int:
+        """Return the steps that the script need not compute now, if some credit is kept for later."""
+        return int(max(self.credit - kept, self.due - self.time))
 
     def save(self, group: dict[str, Any], optimizer: Optimizer | None = None) -> None:
         """Write the state into an optimizer's first parameter group, or into its copy in a `state_dict`."""

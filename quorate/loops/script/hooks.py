@@ -14,11 +14,11 @@ The end of the loop undoes these changes, except those that are said to stay:
   SIGTERM.
 - transformers' `Trainer`: its methods that train, evaluate, save and load, and Accelerate's `prepare_model`, which
   stay.
-- with `split_work`: the public methods of other libraries' scheduler classes; `AveragedModel.update_parameters`; the
-  momentum of normalisation layers until each step's update; the seeds of a stream's own generators, and
-  `torch.save`, which stay; the source of an unused iterator of a loader, and a generator's loader, which stay.
-- the class `Module`: `_call_impl`, from `eval()` to the next forward pass, and while a moving average's update is
-  looked for. With `split_work`, the script's frames then have a trace function, for a validation until it ends.
+- with `split_work`: `__call__` of the class `Module`, and `__next__` of loaders' iterators; the function of
+  `torch.autograd` that runs a backward pass; `step` of optimizers in a repeated step; the momentum of normalisation
+  layers until each step's update; the seeds of a stream's own generators, and `torch.save`, which stay; the source of
+  an unused iterator of a loader, and a generator's loader, which stay.
+- the class `Module`: `_call_impl`, from `eval()` to the next forward pass.
 - while parties share gradients: `forward` of BatchNorm layers; the function of `torch.autograd` that runs a backward
   pass; during a micro-batch's pass, a hook on each parameter.
 - with `privacy`, from a drawn batch to its step: Opacus's hooks and attributes on layers and parameters; `inplace`.
@@ -30,6 +30,7 @@ The end of the loop undoes these changes, except those that are said to stay:
 
 from __future__ import annotations
 
+import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -95,6 +96,38 @@ def replace_attributes(owner: Any, **values: Any) -> Iterator[None]:
                 setattr(owner, name, before[name])
             else:
                 delattr(owner, name)
+
+
+class SharedPatch:
+    """Replaces a function of a class or a module, for as long as any thread needs that.
+
+    Args:
+        wrap: Returns the replacement, given the function.
+    """
+
+    def __init__(self, owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
+        self._owner = owner
+        self._name = name
+        self._wrap = wrap
+        self._lock = threading.Lock()
+        self._users = 0
+        self._stack = ExitStack()
+
+    @contextmanager
+    def apply(self) -> Iterator[None]:
+        """Have the replacement within this context."""
+        with self._lock:
+            if not self._users:
+                replacement = self._wrap(getattr(self._owner, self._name))
+                self._stack.enter_context(replace_attributes(self._owner, **{self._name: replacement}))
+            self._users += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._users -= 1
+                if not self._users:
+                    self._stack.close()
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from quorate.core.log import print_event
 from quorate.loops.script.hooks import LoadHook, replace_module_method
 from quorate.loops.script.module_calls import NextCall
 
-_SAVES, _VALIDATES = "saves", "validates"
+SAVES, VALIDATES = "saves", "validates"
 
 
 def _list_networks(model: nn.Module) -> list[nn.Module]:
@@ -39,7 +39,7 @@ class OwnModelUses:
     def __init__(self, has_own_model: Callable[[], bool], warn: Callable[[str], None]) -> None:
         self._has_own_model = has_own_model
         self._warn = warn
-        self.before_use: Callable[[], None] = lambda: None
+        self.before_use: Callable[[str], None] = lambda kind: None
         """Called before each use; it may load the common model."""
         self.on_mode: Callable[[bool], None] = lambda is_training: None
         """Called after each `train()` and `eval()`."""
@@ -82,17 +82,17 @@ class OwnModelUses:
         result = type(module).train(module, *args, **kwargs)
         self.on_mode(module.training)
         if not module.training:
-            self.before_use()
+            self.before_use(VALIDATES)
             self.has_any_use = True
             if self._shows_old_model:
-                self._old.add(_VALIDATES)
+                self._old.add(VALIDATES)
             elif self._has_own_model():
                 self._evaluating.add(module)
                 self._call.wait()
             return result
         self._call.cancel()
         if module in self._evaluating:
-            self._own.add(_VALIDATES)
+            self._own.add(VALIDATES)
             self._evaluating.remove(module)
         return result
 
@@ -108,12 +108,12 @@ class OwnModelUses:
         self._validated = None
 
     def _note_save(self, *_: Any) -> None:
-        self.before_use()
+        self.before_use(SAVES)
         self.has_any_use = True
         if self._shows_old_model:
-            self._old.add(_SAVES)
-        elif _SAVES not in self._own and self._has_own_model():
-            self._own.add(_SAVES)
+            self._old.add(SAVES)
+        elif SAVES not in self._own and self._has_own_model():
+            self._own.add(SAVES)
 
     def note_copy(self, module: nn.Module) -> None:
         """Note that the script pickles or copies a module."""
@@ -121,7 +121,7 @@ class OwnModelUses:
             self._note_save()
 
     def _note_optimizer(self, _: Any) -> None:
-        self.before_use()
+        self.before_use(SAVES)
         self._has_saved_optimizer = True
 
     @contextmanager
@@ -129,7 +129,7 @@ class OwnModelUses:
         """Note that the model is a common one within this context, for which the script may have called `eval()`."""
         self.forget_swapped_weights()
         if self._evaluating and lacks_steps:
-            self._old.add(_VALIDATES)
+            self._old.add(VALIDATES)
         self._evaluating.clear()
         before = self._shows_old_model
         self._shows_old_model |= lacks_steps
@@ -145,7 +145,7 @@ class OwnModelUses:
                 f"the script {' and '.join(sorted(uses, reverse=True))} this worker's own model, which differs from the"
                 " workers' common one; do that within `with loop.common():`, or after the loop has ended"
             )
-            if _SAVES in uses:  # a hook can't see what becomes of a `state_dict`
+            if SAVES in uses:  # a hook can't see what becomes of a `state_dict`
                 text += (
                     ". Each `state_dict()` or copy of the model counts as a save, such as that of a best model. If only"
                     " a moving average reads it, nothing needs to change"
@@ -156,9 +156,9 @@ class OwnModelUses:
         """Report the uses since the last step, except for a file that `may_resume` exactly with those of the others."""
         self.forget_swapped_weights()
         uses = self._own
-        if _SAVES in uses and may_resume and self._has_saved_optimizer:
+        if SAVES in uses and may_resume and self._has_saved_optimizer:
             self._has_checkpoints = True
-            uses.remove(_SAVES)
+            uses.remove(SAVES)
         self._forget_step()
         if uses:
             self._report(uses)
@@ -171,7 +171,7 @@ class OwnModelUses:
     @property
     def saves_checkpoints(self) -> bool:
         """Whether this process has saved its own model with its optimizer, now or before."""
-        return self._has_checkpoints or (_SAVES in self._own and self._has_saved_optimizer)
+        return self._has_checkpoints or (SAVES in self._own and self._has_saved_optimizer)
 
     def finish(self, all_save: bool, steps: int | None) -> None:
         """Report a use that the script takes for its last, before the last average.
@@ -184,8 +184,8 @@ class OwnModelUses:
         if uses or self._evaluating:
             argument = "as `steps`" if steps is None else f"as `steps={steps}`"
             self._warn(
-                f"the script's last {'save' if _SAVES in uses else 'validation'} came before the last average, so it"
+                f"the script's last {'save' if SAVES in uses else 'validation'} came before the last average, so it"
                 f" lacks the final model; repeat it after the loop has ended, or give its length {argument}"
             )
         elif self._has_checkpoints and not all_save:
-            self._report([_SAVES])
+            self._report([SAVES])

@@ -31,8 +31,6 @@ class FirstBatch:
         self._inputs: list[int] = []
         self._handle = None
         self.on_ddp = on_ddp
-        self.are_equal = False
-        """Whether `compare` has found the same batch on all processes."""
         with contextlib.suppress(RuntimeError):  # TorchScript has no hooks
             self._handle = model.register_forward_pre_hook(Hook(self._record), with_kwargs=True)
 
@@ -67,8 +65,8 @@ class FirstBatch:
             remedy: What the script should do; "" if equal first batches are expected.
         """
         found = everyone.gather_numbers([self.compute_checksum(parameters)])
-        self.are_equal = len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found)
-        if self.are_equal and remedy and everyone.node.rank == 0:
+        are_equal = len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found)
+        if are_equal and remedy and everyone.node.rank == 0:
             warn_in_script(
                 f"all {len(found)} processes have computed the same first batch, so they duplicate each other's work;"
                 f" {remedy}"

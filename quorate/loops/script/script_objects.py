@@ -8,8 +8,8 @@ from typing import Any
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
+from quorate.loops.script import search
 from quorate.loops.script.seeds import OwnGenerator
-from quorate.loops.source import search
 
 _INNER_SAMPLERS = ("base_dataloader", "batch_sampler", "sampler")  # the first is Accelerate's
 

@@ -33,3 +33,11 @@ def reshard(model: nn.Module) -> None:
     """Free the unsharded parameters that FSDP2 keeps after a forward pass, so that the next pass reads the shards."""
     for module in _list_sharded_modules(model):
         module.reshard()
+
+
+def reduce_next_gradients(model: nn.Module) -> None:
+    """Make FSDP2 finish the gradients in the next backward pass; a script does that only for its last micro-batch."""
+    for module in _list_sharded_modules(model):
+        module.set_requires_gradient_sync(True, recurse=False)
+        module.set_reshard_after_backward(True, recurse=False)
+        module.set_is_last_backward(True)

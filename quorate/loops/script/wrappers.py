@@ -14,10 +14,10 @@ from torch.optim import LBFGS, Optimizer
 
 from quorate.core import torch_internals as internals
 from quorate.core.errors import QuorateError
+from quorate.loops.script import search
 from quorate.loops.script.hooks import hide_from_copies, replace_attributes, replace_methods
 from quorate.loops.script.opacus_internals import get_wrapped_module
 from quorate.loops.script.sharding import reshard
-from quorate.loops.source import search
 from quorate.training.miniature import list_parameters
 
 _FRAMEWORKS = ("accelerate.", "lightning.", "lightning_fabric.", "pytorch_lightning.", "opacus.")
@@ -126,12 +126,6 @@ def _require_own_optimizers(model: nn.Module, optimizers: Sequence[Optimizer]) -
             "the optimizer has no parameter of the model",
             "create it with `model.parameters()`, after the model has been moved or sharded",
         )
-
-
-def _list_unoptimized(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[str]:
-    """Return the names of the parameters that have a gradient, but no optimizer."""
-    held = {id(each) for optimizer in optimizers for each in list_parameters(optimizer)}
-    return [name for name, each in model.named_parameters() if each.grad is not None and id(each) not in held]
 
 
 def _count_optimizer_steps(optimizer: Optimizer) -> int:

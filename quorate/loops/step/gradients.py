@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import fmean
+from traceback import walk_stack
 from typing import Any
 
 from torch import nn
@@ -15,6 +16,11 @@ from quorate.loops.parties.party import Party
 from quorate.loops.step.gain import AveragedGain
 from quorate.loops.step.reads import FirstRead
 from quorate.loops.step.sharing import Sharing
+
+
+def _is_clipping() -> bool:
+    """Return whether one of PyTorch's functions for clipping is running."""
+    return any(frame.f_code.co_name in ("clip_grad_norm_", "clip_grad_value_") for frame, _ in walk_stack(None))
 
 
 class Gradients:
@@ -38,10 +44,15 @@ class Gradients:
             reads.on_scaling = partial(self._note_scaling, number)
         self.is_deferred = False
         """Whether more micro-batches follow, so that a read gets this process's own sum so far."""
+        self.is_partial = False
+        """Whether that sum lacks the micro-batches of other processes."""
+        self.has_early_read = False
+        self.after_exchange: Callable[[int], None] = lambda number: None
+        """Called before the script gets the exchanged gradients, and again before their update."""
         self.on_scaling: Callable[[int, Callable[[], float]], bool] = lambda number, read_factor: False
         """See `LocalGradients`."""
         self.divisors: dict[int, tuple[float, float]] = {}
-        """The count by which the script has divided the next gradients, and the part of it that is this process's."""
+        """The count by which the script has divided the next gradients, and that count times `coverage`."""
         self.whole_divisors: dict[int, float] = {}
         """The usual size of that count in a step with all micro-batches."""
         self.coverage = 1.0
@@ -56,8 +67,12 @@ class Gradients:
         """The reverse: those of a node's processes, which the script reads first."""
 
     def _read(self, number: int, is_scaled: bool) -> None:
-        if is_scaled or not self.is_deferred:  # a `GradScaler` reads only once, and all must see its overflow
+        # A `GradScaler` reads only once, and all must see its overflow. A log may read on one process alone.
+        if is_scaled or not self.is_deferred or (self.is_partial and _is_clipping()):
             self._exchange(number, is_scaled)
+            self.after_exchange(number)
+        else:
+            self.has_early_read = True
 
     def _note_scaling(self, number: int, read_factor: Callable[[], float]) -> bool:
         return self.on_scaling(number, read_factor)
@@ -77,18 +92,17 @@ class Gradients:
             if self.outer is not None:
                 self.outer.divisors[number] = (mean, mean)
 
-    def find_coverage(self, number: int, gather: Callable[[float], Sequence[float]], size: int) -> float:
+    def find_coverage(self, number: int, gather: Callable[[float], Sequence[float]]) -> float:
         """Return `Party.coverage`. Gradients that the script has divided by a count get the factor that suits it.
 
         Args:
             gather: Returns a number of each of this party's processes.
-            size: The processes that divide the step.
         """
         own = self.inner or self
         if number not in self.divisors:
             return fmean(gather(own.coverage))
         divisor, count = self.divisors.pop(number)
-        usual = own.whole_divisors[number] / size
+        usual = own.whole_divisors[number]
         self.reads[number].scale(divisor / usual)
         return count / usual
 

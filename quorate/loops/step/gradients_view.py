@@ -98,6 +98,8 @@ class GradientsView(TensorsView):
         self._used = set[int]()  # positions for which the aggregate has a gradient
         self._sparse: list[Tensor] = []  # parameters whose exchanged gradients are sparse until the step
         self._top_of_heap: Tensor | None = None
+        self.get_factor: Callable[[], float] = lambda: 1.0
+        """Returns `FirstRead.factor`, which a bucket needs if it leaves before the gradients are read."""
         self.remember_statistics()
 
     def exchange(self, *arguments: Any) -> Coroutine[Any, Any, tuple[Tensor, Tree]]:

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from quorate.core.torch_internals import is_last_pre_hook, run_post_hook_first
 from quorate.loops.script.distributed_checkpoints import IS_MAKING_TEMPLATE
 from quorate.loops.script.hooks import replace_methods
-from quorate.loops.source.search import is_or_wraps
+from quorate.loops.script.search import is_or_wraps
 
 Closure = Callable[[], Any]
 Step = Generator[Closure | None]

@@ -12,6 +12,18 @@ from quorate.core.torch_internals import DisableTorchFunctionSubclass, call_afte
 from quorate.loops.script.sharding import is_sharded
 from quorate.loops.step.gradients_view import GradientsView, Placeholders
 from quorate.loops.step.marks import LocalGradients
+from quorate.training.miniature import list_parameters
+
+
+@torch.no_grad()
+def _multiply(gradients: Iterable[Tensor], factor: float) -> None:
+    """Multiply some gradients, and leave their marks; 0 also removes those that are not finite."""
+    with DisableTorchFunctionSubclass():
+        for each in gradients:
+            if factor:
+                each.mul_(factor)
+            else:
+                each.zero_()
 
 
 class FirstRead:
@@ -38,6 +50,11 @@ class FirstRead:
         self.on_gradient: Callable[[Tensor], None] = lambda parameter: None
         self.on_backward_end: Callable[[], None] = lambda: None
         self.on_change: Callable[[], None] = lambda: None
+        self.before_sum: Callable[[], None] = lambda: None
+        self.after_sum: Callable[[], None] = lambda: None
+        """Called before and after the gradients get their `factor`, when they are about to be exchanged."""
+        self.factor = 1.0
+        """That which the summed gradients still need, since they have only a part of a step's micro-batches."""
         self._marks = LocalGradients(on_read)
         self._hooks: list[RemovableHandle] = []
         self._fills_unused = False
@@ -84,26 +101,41 @@ class FirstRead:
             self._marks.mark(parameter.grad)
         self.on_backward_end()
 
-    def unmark(self) -> None:
-        """Let the gradients be read without an exchange."""
-        self._marks.unmark([each.grad for group in self.optimizer.param_groups for each in group["params"]])
+    def mark_missing(self) -> None:
+        """Leave marked gradients, in place of a backward pass that another worker runs."""
+        self.is_exchanged = False
+        for parameter in self.view.parameters if self._fills_unused else ():
+            if not is_sharded(parameter):
+                self.placeholders.add(parameter)
+            self._marks.mark(parameter.grad)
 
-    def multiply(self, factor: float) -> None:
-        """Multiply the gradients, and leave their marks."""
-        self.on_change()
-        with torch.no_grad(), DisableTorchFunctionSubclass():
-            for parameter in (each for group in self.optimizer.param_groups for each in group["params"]):
-                if parameter.grad is not None:
-                    parameter.grad.mul_(factor)
+    def _list_gradients(self) -> list[Tensor]:
+        return [each.grad for each in list_parameters(self.optimizer) if each.grad is not None]
+
+    def set_factor(self, factor: float, keeps_sum: bool) -> None:
+        """Set the factor for the next backward passes; `keeps_sum`: the present gradients keep their own."""
+        if factor != self.factor and (gradients := self._list_gradients()):
+            self.on_change()
+            if keeps_sum and factor:
+                _multiply(gradients, self.factor / factor)
+        self.factor = factor
+
+    def unmark(self) -> None:
+        """Complete the gradients, and let them be read without an exchange."""
+        self.before_sum()
+        gradients = self._list_gradients()
+        self._marks.unmark(gradients)
+        factor, self.factor = self.factor, 1.0
+        if factor != 1:  # buckets that have left early have it already
+            _multiply(gradients, factor)
+        if not factor:
+            self.on_change()
+        self.after_sum()
 
     def scale(self, factor: float) -> None:
         """Multiply the gradients just before their exchange; 0 also removes those that are not finite."""
         self.on_change()
-        for parameter in self.view.parameters:
-            if parameter.grad is not None and factor:
-                parameter.grad.mul_(factor)
-            elif parameter.grad is not None:
-                parameter.grad.zero_()
+        _multiply((each.grad for each in self.view.parameters if each.grad is not None), factor)
 
     def drop(self) -> None:
         """Remove the gradients, so that the optimizer's step changes nothing."""
@@ -117,6 +149,6 @@ class FirstRead:
     def close(self) -> None:
         """Remove all hooks, marks and placeholders."""
         self._remove_hooks()
-        self.unmark()
+        self._marks.unmark(self._list_gradients())
         self.placeholders.remove()
         self._marks.close()

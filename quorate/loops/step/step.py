@@ -65,10 +65,13 @@ class Step:
         transport = self.transport
         boost = self._boosts[number]
 
+        if script.repeated_steps.is_open:
+            yield from script.repeated_steps.run_step(number, closure)
+            return
         self._check_partial_step(number)
         script.require_possible_step()
-        meets_condition = script.meets_condition
-        script.meets_condition = False  # the step's own hooks get no common model
+        is_in_iteration = script.is_in_iteration
+        script.is_in_iteration = False  # the step's own hooks get no common model
         if number == 0:
             self.end_open_step()
         if closure is not None and transport.reads_gradients:
@@ -77,6 +80,7 @@ class Step:
             closure = partial(boost.call_with_own_settings, closure)
 
         proposal = transport.before_update(number)  # which exchanges the gradients, unless the script has read them
+        self.gradients.after_exchange(number)
         self._describe_gain()
         factors = self._choose_factors(number, proposal)
         self._check_writes()
@@ -96,7 +100,8 @@ class Step:
         if transport.steps_locally and not transport.is_over:
             for each in script.writes:
                 each.remember()
-        script.note_condition(meets_condition)
+        script.is_in_iteration = is_in_iteration
+        script.mark_weights()
 
     def _choose_factors(self, number: int, proposal: Proposal) -> RateFactors:
         """Return the learning rates of an update, their factors, and what it is worth."""

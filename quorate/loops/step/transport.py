@@ -92,6 +92,9 @@ class Processes(Protocol):
     def gather_replicas(self, value: Any) -> list[Any]:
         """Do the same among those of them that have the same shard of the model."""
 
+    def count_collectives(self) -> int:
+        """Return a number that rises with each of the script's own collective calls between these processes."""
+
     def get_step(self) -> int:
         """Return the steps that the run has really made, for messages."""
 

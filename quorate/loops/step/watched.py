@@ -13,10 +13,11 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.loops.parties.same_model import tell_of_outside_parameters
-from quorate.loops.script import distributed_checkpoints
+from quorate.loops.script import distributed_checkpoints, search
 from quorate.loops.script.between_passes import BetweenPasses
 from quorate.loops.script.clock import Clock
 from quorate.loops.script.compensation import CompensationView
+from quorate.loops.script.facts import ScriptFacts
 from quorate.loops.script.hooks import hide_from_copies, watch_optimizer_loads
 from quorate.loops.script.loads import Loads
 from quorate.loops.script.own_model_uses import OwnModelUses
@@ -31,9 +32,9 @@ from quorate.loops.script.wrappers import (
     unwrap_optimizers,
 )
 from quorate.loops.script.writes import Writes
-from quorate.loops.source import search
 from quorate.loops.step.added_momentum import drop_waiting_steps
 from quorate.loops.step.gradients import Gradients
+from quorate.loops.step.repeated_steps import RepeatedSteps
 from quorate.loops.step.transport import Transport
 from quorate.loops.step.unoptimized import UnoptimizedParameters
 from quorate.training.division import Division
@@ -86,8 +87,14 @@ class WatchedScript:
         """Whether the script is yet to be told if all workers pass over the same data."""
         self.has_same_data = False
         """Whether `split_work` has found the same samples on all processes."""
-        self.meets_condition = False
-        """Whether the present iteration of `split_work` meets one of the script's conditions on its count."""
+        self.is_in_iteration = False
+        """Whether the script's own code of an iteration of `split_work` is running."""
+        self.unoptimized = UnoptimizedParameters(self.model, self.optimizers)
+        self.repeated_steps = RepeatedSteps(self.layers)
+        self.given = ScriptFacts()
+        """The facts that the script's arguments give."""
+        self.facts = ScriptFacts()
+        """Those with which the loop runs."""
         self.same_batch_remedy = _SPLIT_BATCHES
         """What to tell the script if all processes have the same first batch."""
         self.is_enclosed = True
@@ -239,10 +246,14 @@ class WatchedScript:
         """Return whether the common model lacks so many steps that it is a worse one."""
         return self._transport.common.count_lag() > _NOTICEABLE_LAG * self.clock.made and self.has_own_model()
 
-    def note_condition(self, is_met: bool) -> None:
-        """Set `meets_condition`, at a moment when the weights are those of the last step."""
-        self.meets_condition = is_met and self._transport.steps_locally
-        for each in self.writes if self.meets_condition else ():
+    @property
+    def may_differ(self) -> bool:
+        """Whether the workers' next steps may leave them with different models."""
+        return self._transport.steps_locally and not self.division.is_exact
+
+    def mark_weights(self) -> None:
+        """Note that the weights are the worker's own, and none that the script has swapped in."""
+        for each in self.writes if self.is_in_iteration and self.may_differ else ():
             each.mark()
 
     def require_possible_step(self) -> None:
@@ -264,8 +275,6 @@ class WatchedScript:
     def note_update(self) -> None:
         """Note an optimizer's update, and refuse parameters that something else trains."""
         self.loads.note_step()
-        if not self._has_stepped:
-            self.unoptimized = UnoptimizedParameters(self.model, self.optimizers)
         self.unoptimized.note_update()
         if self._has_stepped:
             return

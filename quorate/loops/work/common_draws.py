@@ -13,8 +13,8 @@ import numpy as np
 import torch
 
 from quorate.core.global_generators import seed_all_temporarily, set_seed
+from quorate.loops.script.reachable import read_attributes
 from quorate.loops.script.seeds import OwnGenerator, Seed, use_seed, write_seed
-from quorate.loops.source.reachable import read_attributes
 
 _DEEPEST = 8  # levels of objects; the transforms of a data set may be nested
 _MOST_ENTRIES = 64  # of a container that is not taken for data

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from quorate.loops.source.reachable import read_attributes
+from quorate.loops.script.reachable import read_attributes
 
 _DEEPEST = 6  # levels of containers
 _MOST_PARTS = 64  # of an item

@@ -1,45 +1,42 @@
-"""Runs this process's share of each step of a loop, and makes its gradients count as those of the whole step."""
+"""Plans this process's part of each step of a loop, and makes its gradient count as that of the whole step."""
 
 from __future__ import annotations
 
-import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
 from itertools import chain, count
+from math import ceil
 from typing import Any
 
 from torch import Tensor
 
+from quorate.core.errors import QuorateError
+from quorate.core.global_generators import RandomState
+from quorate.core.prng import Rand
 from quorate.loops.script.backward import find_caller, watch_backward
 from quorate.loops.script.clock import Place
-from quorate.loops.source.statements import find_loop
-from quorate.loops.source.variables import list_consumers
+from quorate.loops.script.repeats import REPEAT, HeldBatch, Repeats, Role
+from quorate.loops.script.sharding import reduce_next_gradients
 from quorate.loops.step.gradients import Gradients
 from quorate.loops.step.transport import Processes
 from quorate.loops.step.watched import WatchedScript
-from quorate.loops.work.accumulation import AccumulationWatch, has_gradients
-from quorate.loops.work.cadence import Cadence, carries_over
+from quorate.loops.work import turns
 from quorate.loops.work.items import OrderedItems, PassItems
 from quorate.loops.work.own_divisor import OwnDivisor
-from quorate.loops.work.step_shape import Stepped, StepShape
-from quorate.loops.work.step_sums import explain_step_sums
+from quorate.loops.work.step_check import OUTSIDE, StepCheck, find_problem
+from quorate.loops.work.step_shape import COMMUNICATES, StepShape
 from quorate.loops.work.step_times import StepTimes
-from quorate.loops.work.stops import LoopSource
-from quorate.loops.work.turns import (
-    Pick,
-    Turn,
-    plan_exact_items,
-    plan_exact_rows,
-    plan_exact_share,
-    plan_own_batches,
-    plan_rotating_items,
-)
+from quorate.loops.work.step_watch import StepWatch
+from quorate.loops.work.turns import Part, Pick, Turn
+from quorate.training.miniature import list_parameters
 
-_CARRIED_OVER = (
-    "a pass has ended within an accumulation. Accelerate steps on a short last group only if its loader is prepared, so"
-    " these batches join the next pass's first step, and the run has fewer steps than with a prepared loader; count"
-    " your schedule's length as `epochs * len(loader) // accumulation`"
+_EARLY_STEP = (
+    "the script has stepped after fewer micro-batches than before, and has read its gradients just before. Quorate has"
+    " expected more of them, so the script has seen only this worker's part",
+    "clip with `torch.nn.utils.clip_grad_norm_`, change the accumulation between two `with` blocks, or pass"
+    " `divide=False`",
 )
 
 
@@ -55,34 +52,47 @@ class Divider:
         self._division = script.division
         self._gradients = gradients
         self._first_place = place
-        self._warn = processes.warn
-        self._inner_sums: list[str] = []  # the warnings that are due when an inner loop is divided
-        self._is_sharded = processes.shards > 1
-        self.shape = StepShape(script.division, script.optimizers, place.size * place.is_fixed, processes.log)
+        self._processes = processes
+        self.repeats = Repeats(script.model, script.optimizers, processes.count_collectives, processes.log)
+        self.shape = StepShape(script, processes.log)
+        self.divisor = OwnDivisor(gradients)
+        self._watch = StepWatch(gradients, processes.count_collectives)
         self._times = StepTimes(processes.read_own_seconds)
-        self._divisor = OwnDivisor()
-        self._counted = (0.0, 0.0)  # the sums of the steps' counts and coverages; see `weigh_by_count`
+        self._check: StepCheck | None = None
+        self._batch = HeldBatch(self.repeats.device)
+        self._inner_batch = HeldBatch(self.repeats.device)
         self._items: Any = None
-        self._start: int | None = None
-        self._source = LoopSource([])
-        self._step = range(0)  # the positions of a divided step; for an inner loop, those within that
-        self._planned: Sequence[Turn] = ()
+        self._start = 0  # the script's count for the first item of the pass
+        self._made = 0  # the steps before the present one
+        self._is_first_of_pass = True
+        self._unrecorded: set[int] = set()  # the optimizers whose present gradients `script.repeated_steps` lacks
+        self._covered = (0.0, 0)  # the micro-batches that the gradients stand for, and those of the step
+        self.runs_all_iterations = True
+        """False for a framework that counts the other workers' micro-batches by itself."""
+        self.may_repeat_step = False
+        """Whether the present step is recorded, so that the script can go through it again."""
+        self.step = range(0)
+        """The positions of a divided step; for an inner loop, those within that."""
+        self.part = Part()
         self.turns: deque[Turn] = deque()
         """The iterations that a divided step has yet to run."""
-        self._first = 0  # the position of the step's first iteration
-        self._made = 0  # the steps before it
-        self._run = 0  # the iterations since the last step, also in the pass before
-        self._has_missed = False  # the step at the end of its turns
-        self._reads_early = False  # the script has read its gradients before the last micro-batch of a step
-        self._is_confirmed = False  # that the script's steps follow the counts that it gets
-        self.scale = 1.0
-        """The factor of the next backward passes."""
+        self.turn = Turn(0, 0)
         self.share = 1.0
         """The share of the present step's pieces that this process computes."""
 
     def start(self, stack: ExitStack) -> None:
-        """Follow the script's backward passes until `stack` is closed."""
+        """Follow the script's calls until `stack` is closed."""
+        self.repeats.start(stack)
+        self.repeats.before_backward = self._prepare_backward
+        outputs = self.repeats.outputs
+        outputs.now = self._times.read
+        outputs.before_call = lambda arguments: self._check.note_call(arguments) if self._check else None
+        outputs.on_batch = lambda batch: self._check.note_batch(batch) if self._check else None
         self._gradients.on_scaling = self._note_scaling
+        self._gradients.after_exchange = self._record
+        for number, reads in enumerate(self._gradients.reads):
+            reads.before_sum = self.repeats.run_postponed
+            reads.after_sum = partial(self._note_sum, number)
         stack.enter_context(watch_backward(self._follow_backward))
 
     @property
@@ -97,6 +107,12 @@ class Divider:
         return self._division.gives_one_machine_step and not self._division.is_given
 
     @property
+    def are_all_dividing(self) -> bool:
+        """Whether all workers divide the present step, and can exchange their records of it."""
+        division = self._division
+        return self._first_place.is_fixed and self.is_in_order and not (division.is_alone or division.gains_nothing)
+
+    @property
     def time_share(self) -> float:
         """The time of the present step, relative to that of one machine's."""
         fixed = self._division.pieces.fixed_share
@@ -105,308 +121,387 @@ class Divider:
     @property
     def is_dividing(self) -> bool:
         """Whether the present step is divided."""
-        return bool(self._planned) or (bool(self.shape.rows) and self.share < 1)
+        return bool(self.step) or (bool(self.shape.rows) and self.share < 1)
 
-    @property
-    def has_partial_sums(self) -> bool:
-        """Whether a script's sums over a step are short now, unless it has one to divide its gradients by."""
-        return bool(self._planned) and not self._divisor.exists
-
-    def count_micro_batches(self) -> int:
-        """Return those that one machine would have in a divided step."""
-        return len(self._step) or 1
-
-    def weigh_by_count(self, count: float) -> None:
-        """Weight a federation's worker by the count, such as its tokens, by which a framework divides its losses.
-
-        Args:
-            count: The mean of this worker's processes in the present step.
-        """
-        if self._place.is_fixed:  # whose processes have agreed on one count
-            return
-        counts = self._counted[0] + count * self._place.size
-        coverages = self._counted[1] + self._gradients.coverage
-        self._counted = (counts, coverages)
-        for number in range(len(self._gradients.reads)):
-            self._gradients.divisors[number] = (count, count)
-            self._gradients.whole_divisors[number] = counts / coverages if counts and coverages else 1.0
-
-    def _count_own(self) -> int:
-        """Return the pieces of a process whose node computes a whole step from its own batches."""
-        return self._division.pieces.count_own(1)
-
-    def begin_pass(self, items: PassItems, start: int | None, source: LoopSource) -> None:
+    def begin_pass(self, items: PassItems, start: int) -> None:
         """Take the arguments of `Passes.run`."""
-        periods = {each.period for each in source.stops}
-        if self.shape.cadence and source.is_read and periods != {each.period for each in self._source.stops}:
-            self.shape.observe()  # the script may accumulate another number of batches now
-        if self.shape.cadence and source.is_read:
-            self.shape.cadence = self.shape.cadence.follow(self._source.stops, source.stops)
-            if self.shape.cadence is None:
-                self.shape.observe()
         self._division.is_in_pass = True
         self._items = items
         self._start = start
-        self._source = source
+        self._is_first_of_pass = True
 
     def end_pass(self) -> None:
         """Release the items, and leave the script's further gradients as they are."""
         self._division.is_in_pass = False
+        self.repeats.run_postponed()
+        self.repeats.end()
+        self._close_check()
+        if self._script.clock.made > self._made and self._watch.accumulated:  # the script has left right after a step
+            self._check = None  # the others may not have left, so it is repeated in the next step
+            self._watch.end_iteration()
+            self._end_step(self.turn.position)
         self._items = None
-        if self._run and self._script.clock.made == self._made and any(map(carries_over, self.shape.counters)):
-            self._warn(_CARRIED_OVER)
-        if self._script.clock.made > self._made:  # the script has left the pass right after a step
-            self._run = 0
-        self.turns.clear()
-        self.scale = 1.0
+        self._made = self._script.clock.made
+        self._leave_plan()
         self._gradients.is_deferred = False
 
+    def _leave_plan(self) -> None:
+        """Make the next iterations whole."""
+        self.turns.clear()
+        self.step = range(0)
+        self.part = Part()
+        if self._counts_first_only:
+            self.part = Part(factor=self._place.size if self._place.number == 0 else 0.0)
+        self._gradients.is_partial = False
+
+    @property
+    def _counts_first_only(self) -> bool:
+        """Whether the gradient of the present step is that of the first worker."""
+        is_checked = self._check is not None and self._check.is_compared
+        return self._division.is_in_pass and (is_checked or (self.shape.follows_first and self.are_all_dividing))
+
     def begin_step(self, position: int) -> None:
-        """Plan the step that begins at a position."""
-        self._first = position
+        """Plan the step that begins at a position, or that goes on there after the end of a pass."""
+        division = self._division
+        shape = self.shape
+        outputs = self.repeats.outputs
         self._made = self._script.clock.made
-        self._has_missed = False
-        self._step = range(0)
-        self.shape.begin_step()
-        self._planned = self._plan(position)
-        self.turns = deque(self._planned)
-        self.share = len(self._planned) / len(self._step) if self._planned and self._step else 1.0
-        if self.shape.rows:
-            self.share = self._find_share_of_rows()
-        elif self._division.is_given:
-            self.share = 1 / self._division.pieces.total
-        self._note_coverage()
-        self._divisor.begin_step()
-        self._gradients.divisors.clear()
-        if self._division.pieces.total > 1 or self._division.is_observing:
+        self._check = None
+        self._leave_plan()
+        self.share = 1 / division.pieces.total if division.is_given else 1.0
+        if not self._watch.accumulated:
+            self._covered = (0.0, 0)
+        self.divisor.begin_step()
+        if division.pieces.total > 1 or division.is_observing:
             self._times.begin_step()
-
-    def _note_coverage(self) -> None:
-        self._gradients.coverage = sum(each.scale for each in self._planned) / len(self._step) if self._planned else 1.0
-
-    def _find_share_of_rows(self) -> float:
-        return 1 / self._place.size if self.is_in_order else self._count_own() / self.shape.rows
+        if shape.rows:
+            self.share = 1 / self._place.size if self.is_in_order else division.pieces.count_own(1) / shape.rows
+        elif shape.inner:
+            self._divide(range(shape.inner), shape.inner)
+            self.turns.clear()
+        elif shape.cadence and (items := shape.cadence.predict(self._start + position, self._watch.accumulated)):
+            if self._has_order():
+                self._items.look_ahead(position + items)
+            self._divide(range(position, position + items), shape.cadence.items)
+        self.may_repeat_step = not division.gives_one_machine_step or not self._first_place.is_fixed
+        may_repeat = self.may_repeat_step or division.is_observing or bool(self.step)
+        outputs.is_recording = may_repeat and shape.holds_batches and self.runs_all_iterations
+        # Workers whose own loaders give the same batches would compute the same ones, which only a comparison shows.
+        is_trusted = not self.is_in_order or self.are_all_dividing or self._script.given.reuse_outputs is True
+        outputs.repeats_batches = outputs.is_recording and is_trusted
+        outputs.reused_seconds = 0.0
+        outputs.drop_graphs()
 
     def _has_order(self) -> bool:
         return self.is_in_order and isinstance(self._items, OrderedItems) and self._items.has_order
 
-    def _plan(self, position: int) -> list[Turn]:
-        """Return the turns of a step; [] if it has all its iterations."""
-        cadence = self.shape.cadence
-        if cadence is None:
-            return []
-        count = (self._start or 0) + position if cadence.counter is None else cadence.counter.step
-        if self._has_order():
-            self._items.look_ahead(position + cadence.items)
-        step = cadence.find_step(position, count, self._items.length)
-        self._step = step
-        is_carried_over = self._run > 0 and self._divisor.exists
-        turns = self._plan_step(cadence, step) if step and not is_carried_over else []
-        return turns if self.is_in_order or len(turns) < len(step) else []
+    def _divide(self, step: range, usual: int) -> None:
+        """Plan the turns of a step, unless it must be whole."""
+        shape = self.shape
+        if not shape.inner and self._items.length is not None:
+            step = range(step.start, min(step.stop, self._items.length))
+        is_usual = len(step) == usual and (bool(shape.inner) or not self._watch.accumulated)
+        if not step or (not is_usual and (self.divisor.exists or (shape.needs_check and self._check is None))):
+            return
+        part = self._find_part(len(step))
+        if part.parts == 1:
+            return
+        if shape.needs_check and self._check is None:
+            self._begin_check()
+        if self._counts_first_only:
+            part = Part(factor=self._place.size) if self._place.number == 0 else part._replace(factor=0.0)
+        else:
+            self.share = len(step[part.number :: part.parts]) / len(step)
+        self.step = step
+        self.part = part
+        self.turns = deque(self._plan_turns(step, part))
+        self._cover(part.factor * len(step[part.number :: part.parts]), len(step))
+        self._gradients.is_partial = True
 
-    def _plan_step(self, cadence: Cadence, step: range) -> list[Turn]:
-        required = cadence.list_required(step, self._start, self._source.found_stops)
-        if self._divisor.exists:
-            # The script's count would have the tokens of iterations without weight, or those of the pass before.
-            needs_padding = self.is_in_order and len({*required, step[-1]}) > max(1, len(step) // self._place.size)
-            if needs_padding or len(step) < cadence.items:
-                return []
+    def _find_part(self, items: int) -> Part:
+        place = self._place
         if self.is_in_order:
-            return plan_exact_share(step, self._place, required, pads=not self._divisor.exists)
-        return plan_own_batches(step, self._count_own(), required)
+            return turns.find_exact_part(place, turns.count_parts(items, place.size, self.divisor.exists))
+        pieces = self._division.pieces  # only the processes of a node divide the step, each with its own batches
+        parts = turns.count_parts(items, ceil(pieces.total / pieces.count_own(1)), self.divisor.exists)
+        return Part((place.number + self._made) % parts, parts, parts)
 
-    def count_turns(self, position: int, items: int) -> int:
-        """Return the iterations that a process runs of a step with a number of items."""
-        return len(self._plan(position)) or items
+    def _plan_turns(self, step: range, part: Part) -> list[Turn]:
+        if not self.runs_all_iterations:
+            return turns.plan_without_repeats(step, part)
+        return turns.plan_turns(step, part, self.shape.holds_batches, self.shape.postpones)
+
+    def _cover(self, covered: float, items: int) -> None:
+        self._covered = (self._covered[0] + covered, self._covered[1] + items)
+        self._gradients.coverage = self._covered[0] / self._covered[1]
+
+    def _begin_check(self) -> None:
+        seed = Rand(self._first_place.seed).fold("check", self._made, self._first_place.shard).seed % (1 << 31)
+        parameters = [each for optimizer in self._script.optimizers for each in list_parameters(optimizer)]
+        self._check = StepCheck(parameters, seed if self.are_all_dividing else None)
+
+    def _close_check(self) -> None:
+        if self._check is not None:
+            self._script.between_passes.restore_generators()  # whose context lies within the check's
+            self._check.close()
 
     def take(self, position: int) -> tuple[int, Any]:
-        """Return the next iteration's position and item, given the position after the last one."""
+        """Begin the next iteration, and return its position and item, given the position after the last one."""
+        shape = self.shape
         if self.turns:
             turn = self.turns.popleft()
-        elif self._planned and not self._has_missed:
-            turn = Turn(self._recover(position))
+        elif shape.inner and self.step:  # one part of the workers computes what surrounds the inner loop
+            turn = Turn(position, position, Role(is_real=self.part.number == 0 or self._check is not None))
         else:
-            turn = Turn(position)
-        item = self._take_item(turn)
-        self._run += 1
-        if self.shape.watch is not None:
-            self._division.has_micro_batches |= self._run > 1
-            self.shape.watch.begin_iteration()
-        cadence = self.shape.cadence
-        if cadence is not None and cadence.counter is not None:
-            cadence.counter.step += turn.position - position
-        self._gradients.is_deferred = self._expects_more(turn.position)
-        if self._division.setting and (self._run > 1 or self._planned):
+            turn = Turn(position, position)
+            if self._check is None:  # an expected step may have failed to come
+                self._leave_plan()
+                self._cover(1, 1)
+        self.turn = turn
+        key = turn._replace(position=OUTSIDE, source=OUTSIDE) if shape.inner else turn
+        item = self._begin_turn(key, self._batch, partial(self._take_item, turn))
+        if not turn.role.begins_span:
+            self._items.reach(turn.position)
+        self._watch.begin_iteration()
+        if self._division.is_observing and self._watch.observed.items:
+            self._note_micro_batches()
+        is_last = self._watch.accumulated >= shape.usual or position + 1 == self._items.length
+        expects_more = self._watch.reads_early and not is_last and not self._division.is_observing
+        self._gradients.is_deferred = bool(self.turns) if self.step else expects_more
+        if self.may_repeat_step or self.step or (self._division.setting and self._watch.accumulated > 1):
             self._gradients.watch_reads()
-        return turn.position, item
+        return turn.position, self._items.take(turn.position) if self._items.are_counts else item
 
-    def _expects_more(self, position: int) -> bool:
-        """Return whether a read of the gradients in this iteration is known to precede further micro-batches."""
-        if self._planned and not self._has_missed:
-            return bool(self.turns)
-        is_last = self._run >= self.shape.usual or position + 1 == self._items.length
-        return self._reads_early and not is_last and self.shape.watch is None
+    def _note_micro_batches(self) -> None:
+        self._division.has_micro_batches = True
+        self._script.same_batch_remedy = ""  # the workers may have the same ones, of which each computes its own
+
+    def _begin_turn(self, turn: Turn, batch: HeldBatch, take: Callable[[], Any]) -> Any:
+        """Return the item of an iteration, of the loop or of an inner one."""
+        role = turn.role
+        check = self._check
+        if role.begins_span:
+            if check is not None:
+                check.seed_generators(turn.source)
+            item = take()
+            if check is not None:  # a loader draws more numbers if it begins anew
+                check.seed_generators(turn.source)
+            if self.may_repeat_step or (self.part.parts > 1 and self.shape.holds_batches and self.runs_all_iterations):
+                batch.hold(item)
+            self._times.lap(role.is_real or role.precedes_real)
+        else:
+            item = batch.repeat()
+        if check is not None:
+            check.begin_iteration(turn.position, item, role.is_real, role.begins_span)
+        self._watch.begin_micro_batch(self._division.is_observing)
+        self.repeats.begin(role if self.runs_all_iterations else Role())
+        return item
 
     def _take_item(self, turn: Turn) -> Any:
         items = self._items
-        self.scale = turn.scale
         rows = self.shape.rows
         if not self._has_order():
             if isinstance(items, OrderedItems):
-                items.cut(self._count_own() if rows and self.share < 1 else 0)
+                items.cut(self._division.pieces.count_own(1) if rows and self.share < 1 else 0)
             return items.take(turn.position)
         if items.length is not None and turn.position >= items.length:
             raise StopIteration
-        picks: Iterator[Pick | None]
+        picks: Iterator[Pick]
         if rows:
-            self.scale = self._cut(turn.position).scale
-            self._gradients.coverage = self.scale
-            picks = (self._cut(each).pick for each in range(turn.position, items.length))
-        elif turn.pick is not None:
-            picks = (each.pick for each in chain([turn], list(self.turns), self._forecast_turns()))
+            self.part = Part(factor=self._cut(turn.position)[1])
+            self._gradients.coverage = self.part.factor
+            picks = (self._cut(each)[0] for each in range(turn.position, items.length))
+        elif self.step and not self.shape.inner:
+            later = chain([turn], list(self.turns), self._forecast_turns(self.step.stop))
+            picks = (Pick(each.source) for each in later if each.role.begins_span)
         else:
             self._script.same_batch_remedy = ""
             picks = map(Pick, count(turn.position) if items.length is None else range(turn.position, items.length))
         return items.take_in_order(turn.position, picks)
 
-    def _cut(self, position: int) -> Turn:
-        return plan_exact_rows(position, self._items.count_rows(position), self._place)
+    def _cut(self, position: int) -> tuple[Pick, float]:
+        return turns.pick_rows(position, self._items.count_rows(position), self._place)
 
-    def _forecast_turns(self) -> Iterator[Turn]:
+    def _forecast_turns(self, position: int) -> Iterator[Turn]:
         """Yield the turns of the later steps of the pass, as long as nothing changes."""
         cadence = self.shape.cadence
         length = self._items.length
         if cadence is not None and length is not None:
-            for first in range(self._step.stop, length, cadence.items):
-                yield from self._plan_step(cadence, range(first, min(length, first + cadence.items)))
+            for first in range(position, length, cadence.items):
+                step = range(first, min(length, first + cadence.items))
+                yield from self._plan_turns(step, self._find_part(len(step)))
 
-    def _recover(self, position: int) -> int:
-        """Go on with whole iterations, since no step has followed the last turn; return the next position."""
-        if position == self._items.length:  # a short last group, whose step comes later
-            return position
-        self._has_missed = True
-        self.share = 1.0
-        self._gradients.coverage = 1.0
-        scale = max(each.scale for each in self._planned)
-        if self._is_confirmed:
-            return position
-        for reads in self._gradients.reads if scale else ():
-            reads.multiply(1 / scale)
-        return self._first + len(self._planned)  # the skipped iterations may be due after all
+    def end_iteration(self, position: int) -> None:
+        """End the iteration at a position."""
+        watch = self._watch
+        self.repeats.end()
+        watch.end_iteration()
+        has_stepped = self._script.clock.made > self._made
+        if has_stepped and self.turns and self._gradients.has_early_read and self._check is None:
+            raise QuorateError(*_EARLY_STEP)
+        if has_stepped:
+            self._end_step(position)
+        elif self.step and not self.turns and 0 in watch.exchanged:  # the script has left out the update
+            self._end_step(position)
+            self.begin_step(position + 1)
+        else:
+            watch.end_micro_batch()
+            self._times.lap(self.turn.role.is_real)
 
-    def split_inner_loop(self, micro_batches: Sequence[Any]) -> Iterator[Any]:
-        """Yield this process's share of the micro-batches of one iteration."""
-        shape = self.shape
-        step = range(len(micro_batches))
-        self._gradients.watch_reads()
-        if shape.watch is not None and shape.inner_watch is None:
-            self._script.same_batch_remedy = ""  # until they are divided, the workers may have the same ones
-            self._division.has_micro_batches |= len(step) > 1
-            frames = list_consumers(sys._getframe())
-            code = find_loop(frames[-1]) if frames else None
-            self._inner_sums = [] if code is None else explain_step_sums(code)
-            del frames  # which would keep the pass alive after a `break`
-            shape.inner_watch = AccumulationWatch(self._script.optimizers)
-            yield from self._watch_inner_loop(shape.inner_watch, micro_batches)
-            return
-        if not shape.inner or not step:
-            yield from self._run_inner_loop(micro_batches, [Turn(each) for each in step])
-            return
-        self._step = step
-        self._planned = self._plan_inner_loop(step)
-        self._note_coverage()
-        self._has_missed = True  # the outer loop has no turns
-        self.share = len(self._planned) / len(step)
-        while self._inner_sums and self.share < 1 and self.has_partial_sums:
-            self._warn(self._inner_sums.pop(0))
-        yield from self._run_inner_loop(micro_batches, self._planned)
-
-    def _plan_inner_loop(self, step: range) -> list[Turn]:
-        # A script may reduce the gradients of a sharded model only at the last micro-batch.
-        if self.is_in_order:
-            return plan_exact_items(step, self._place, not self._divisor.exists, needs_last=self._is_sharded)
-        if self._is_sharded:
-            return plan_own_batches(step, self._count_own(), ())
-        return plan_rotating_items(step, self._count_own(), self._place.number + self._script.clock.made)
-
-    def _watch_inner_loop(self, watch: AccumulationWatch, micro_batches: Iterable[Any]) -> Iterator[Any]:
-        made = self._script.clock.made
-        for each in micro_batches:
-            watch.begin_iteration()
-            yield each
-        watch.close(has_stepped=self._script.clock.made > made)
-
-    def _run_inner_loop(self, micro_batches: Sequence[Any], turns: Sequence[Turn]) -> Iterator[Any]:
-        try:
-            for turn in turns:
-                self.scale = turn.scale
-                self._gradients.is_deferred = turn is not turns[-1]
-                yield micro_batches[turn.position]
-        finally:
-            self.scale = 1.0
-            self._gradients.is_deferred = False
-
-    def end_step(self, position: int) -> None:
-        """Note that the script has made its step before a position."""
+    def _end_step(self, position: int) -> None:
         division = self._division
         shape = self.shape
-        run, self._run = self._run, 0
-        self.scale = 1.0
+        observed = self._watch.observed
+        self._watch.restart()
         self._gradients.is_deferred = False
-        if shape.cadence is not None and self._planned:
-            self._check_cadence(shape.cadence, run)
-        elif not self._planned and (shape.cadence is None or position != self._step.stop):
-            last = None if self._start is None else self._start + position - 1
-            rows = self._items.count_rows(0) if division.may_cut and isinstance(self._items, OrderedItems) else 0
-            if shape.watch is not None and rows:
-                self._times.end_whole_batch()
-            was_observing = division.is_observing
-            shape.end_step(Stepped(position - self._first, last, position == self._items.length, self._source, rows))
-            if was_observing:
-                return
-        self.turns.clear()
-        if self._planned and division.is_exact and not self._divisor.exists:
-            shape.tell_of_padding(self._place.size)
-        if division.pieces.total > 1 and not division.is_observing:
-            self._times.end_step(self.share, is_cut=bool(shape.rows))
+        was_observing = division.is_observing
+        is_expected = self._is_first_of_pass or position + 1 == self.step.stop
+        self._is_first_of_pass = False
+        if self.repeats.outputs.has_collectives:
+            observed.problem = COMMUNICATES
+        rows = self._items.count_rows(0) if division.may_cut and isinstance(self._items, OrderedItems) else 0
+        if was_observing and rows:
+            self._times.end_whole_batch()
+        shape.end_step(observed, self._start + position, is_expected, position + 1 == self._items.length, rows)
+        if self._check is not None:
+            self._close_check()
+            shape.end_check(self._judge(self._check, position, observed.is_complete), observed.items)
+        elif division.pieces.total > 1 and not was_observing and not division.is_observing:
+            self._times.end_step(self.share, self.repeats.outputs.reused_seconds, is_cut=bool(shape.rows))
             division.divided_steps += 1
             division.whole_seconds = self._times.whole_seconds
-            fixed_share = 0.0 if division.is_given else self._times.fixed_share
-            division.pieces = division.pieces._replace(fixed_share=fixed_share)
+            if shape.cadence or shape.inner or shape.rows:
+                division.pieces = division.pieces._replace(fixed_share=self._times.fixed_share)
 
-    def _check_cadence(self, cadence: Cadence, run: int) -> None:
-        if not self.turns and not self._has_missed:
-            self._is_confirmed |= len(self._planned) < cadence.items == len(self._step)
-        elif self._has_missed and not self._is_confirmed and run == cadence.items:
-            self.shape.refuse_own_counter()
-        else:
-            self.shape.observe()
-
-    def _list_watches(self) -> list[AccumulationWatch]:
-        return [each for each in (self.shape.watch, self.shape.inner_watch) if each is not None]
+    def _judge(self, check: StepCheck, position: int, is_complete: bool) -> str | None:
+        """Return the result of a check; all workers get the same one if they compare."""
+        if not check.is_compared:
+            return check.find_own_problem()
+        record = check.describe(self.divisor.present, self.part.parts)
+        record |= {"shard": self._first_place.shard, "end": position, "is_complete": is_complete}
+        record["has_repeated"] = self._script.given.reuse_outputs is None
+        return find_problem(self._processes.gather(record), self.shape.holds_batches)
 
     @contextmanager
-    def _follow_backward(self, losses: Sequence[Tensor], keeps_graph: bool) -> Iterator[float]:
-        for watch in self._list_watches():
-            watch.note_backward(losses)
+    def repeat_step(self, on_step: Callable[[], None]) -> Iterator[None]:
+        """Let the script go through a step without an update, with the items of `take_again`."""
+        draws = RandomState(self.repeats.device)  # a later step must not use the numbers of the last one's optimizer
+        self._gradients.is_deferred = True
+        self._gradients.is_partial = False
+        try:
+            with self._script.repeated_steps.open(on_step):
+                yield
+        finally:
+            self.repeats.end()
+            self._gradients.is_deferred = False
+        draws.restore()
+
+    def take_again(self, position: int) -> Any:
+        """Begin an iteration of a repeated step, and return its item."""
+        self._items.reach(position)
+        item = self._batch.repeat()
+        self.repeats.begin(REPEAT)
+        return self._items.take(position) if self._items.are_counts else item
+
+    def split_inner_loop(self, micro_batches: Sequence[Any]) -> Generator[Any]:
+        """Yield the item of each iteration of an inner loop."""
+        outer = self.repeats.role
+        try:
+            if self._script.repeated_steps.is_open and self._inner_batch.is_held:
+                for _ in micro_batches:
+                    self.repeats.begin(REPEAT)
+                    yield self._inner_batch.repeat()
+            elif self._script.repeated_steps.is_open:
+                yield from micro_batches
+            else:
+                yield from self._run_inner_loop(micro_batches)
+        finally:
+            self.repeats.run_postponed()
+            self.repeats.begin(outer)
+            self._gradients.is_deferred = self._script.repeated_steps.is_open
+            if self._check is not None:
+                self._check.seed_generators(OUTSIDE - 1)
+                self._check.begin_iteration(OUTSIDE, None, is_real=True, begins_span=True)
+
+    def _run_inner_loop(self, micro_batches: Sequence[Any]) -> Iterator[Any]:
+        shape = self.shape
+        watch = self._watch
+        step = range(len(micro_batches))
+        self._gradients.watch_reads()
+        if self._division.is_observing and len(step) > 1:
+            watch.observed.inner = max(watch.observed.inner, len(step))
+            self._note_micro_batches()
+        planned = [Turn(each, each) for each in step]
+        if shape.inner and self.step:
+            self._leave_plan()
+            self._covered = (0.0, 0)
+            self._gradients.coverage = 1.0
+            self._divide(step, shape.inner)
+            planned = list(self.turns) or planned
+            self.turns.clear()
+            self.step = self.step or step
+        for turn in planned:
+            item = self._begin_turn(turn, self._inner_batch, partial(micro_batches.__getitem__, turn.source))
+            self._gradients.is_deferred = turn is not planned[-1] and not self._division.is_observing
+            made = self._script.clock.made
+            yield item
+            self.repeats.end()
+            if turn is not planned[-1]:
+                watch.end_micro_batch()
+                watch.observed.has_inner_steps |= self._script.clock.made > made
+                self._times.lap(turn.role.is_real)
+
+    def _prepare_backward(self, losses: Sequence[Tensor]) -> None:
+        """Prepare the gradients for a call of `backward()`, which may not run."""
+        if self._script.repeated_steps.is_open:
+            self._script.repeated_steps.show_gradients()
+            return
+        role = self.repeats.role
+        check = self._check if self._division.is_in_pass else None
+        self._watch.note_backward()
+        self._times.lap(role.is_real)
+        self._unrecorded = set(range(len(self._gradients.reads)))
+        if check is not None:
+            check.note_losses(losses)
         for reads in self._gradients.reads:
-            reads.is_continued |= reads.is_exchanged and has_gradients([reads.optimizer])
-            self._reads_early |= reads.is_continued
-        yield self.scale
+            reads.set_factor(self.part.factor, keeps_sum=not self._counts_first_only)
+            if not role.is_real or role.postpones:
+                reads.mark_missing()
+
+    @contextmanager
+    def _follow_backward(self, losses: Sequence[Tensor], keeps_graph: bool) -> Iterator[None]:
+        is_first = not self._script.clock.made and self._division.is_observing
+        if self.step and self._processes.shards > 1:
+            reduce_next_gradients(self._script.model)
+        with (
+            self._watch.watch_backward() if is_first else nullcontext(),
+            self._check.measure() if self._check is not None and self.step else nullcontext(),
+        ):
+            yield
         if not self._script.clock.made:
             self._times.end_first_backward(find_caller())
             self._division.seconds_without_warm_up = self._times.seconds_without_warm_up
-        if self._division.pieces.total > 1:
-            self._times.end_backward()
+        self._times.lap(is_useful=True)
+
+    def _note_sum(self, number: int) -> None:
+        """Note that an optimizer's gradients are complete, and are about to be exchanged."""
+        if self._script.repeated_steps.is_open:
+            return
+        self._watch.exchanged.add(number)
+        if number == 0:  # the program may seed the generators for its next steps
+            self._close_check()
+
+    def _record(self, number: int) -> None:
+        """Keep the exchanged gradients for the repeats, so that all workers see the same norms and overflows."""
+        if self.may_repeat_step and number in self._unrecorded:
+            self._unrecorded.remove(number)
+            self._script.repeated_steps.record(number)
 
     def _note_scaling(self, number: int, read_factor: Callable[[], float]) -> bool:
         """Return whether the script may scale an optimizer's gradients before their exchange."""
-        if self.shape.watch is not None:
-            for watch in self._list_watches():
-                watch.note_scaling()
-            self._divisor.note_whole(number, read_factor)
-            return True
-        if self._planned and not self._gradients.is_deferred:
-            is_fewer = len(self._planned) < len(self._step)
-            self._divisor.correct(number, read_factor, self._planned, is_fewer, self._gradients)
-        return bool(self._planned)
+        if self._script.repeated_steps.is_open or not (self._division.is_observing or self.step):
+            return False
+        self._watch.has_scaled = True
+        if not self._gradients.is_deferred:
+            self.divisor.note_scaling(number, read_factor, is_divided=bool(self.step))
+        return True

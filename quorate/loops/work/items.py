@@ -41,8 +41,15 @@ class PassItems(Protocol):
     def last_reachable(self) -> int:
         """The furthest position at which the pass may go on."""
 
+    @property
+    def are_counts(self) -> bool:
+        """Whether the items only count the iterations, so that a repeat gets its own."""
+
     def take(self, position: int) -> Any:
         """Return the next item."""
+
+    def reach(self, position: int) -> None:
+        """Note that the script repeats an item at a position."""
 
 
 @runtime_checkable
@@ -168,6 +175,7 @@ class Items:
     """
 
     has_order = True
+    are_counts = False
 
     def __init__(
         self,
@@ -250,6 +258,12 @@ class Items:
         if self._stream is not None and self._on_take is not None:
             self._on_take([self._done + position + 1, self._stream.count, self._stream.length or 0])
         return item
+
+    def reach(self, position: int) -> None:
+        """See `PassItems`."""
+        if not self._taken:
+            self._ordered = position + 1
+        self._hand_out(position, None)
 
     def _get_source(self) -> Iterable[Any]:
         """Return what gives the index of each item, or those of its rows."""
@@ -334,6 +348,8 @@ class Items:
 class Counts:
     """The numbers of a range of steps, which are the same for all workers; see `Items`."""
 
+    are_counts = True
+
     def __init__(self, start: int, length: int | None) -> None:
         self._start = start
         self.length = length
@@ -344,3 +360,6 @@ class Counts:
         if position == self.length:
             raise StopIteration
         return self._start + position
+
+    def reach(self, position: int) -> None:
+        """Do nothing, since a repeat takes its number."""

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import ast
-import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from math import ceil, floor
-from types import FrameType
 from typing import Any
 
 from torch.utils.data import DataLoader
 
 from quorate.core.errors import QuorateError
 from quorate.loops.parties.party import Party
+from quorate.loops.script.epoch_count import count_epochs
 from quorate.loops.script.same_data import is_split
 from quorate.loops.script.script_objects import find_length
-from quorate.loops.source.statements import find_loop
-from quorate.loops.source.variables import list_consumers
-from quorate.loops.work.stops import make_evaluator
 from quorate.loops.work.wrappers import find_first_count
 
 _ROUNDING = 1e-3  # of a sum of items, which a server sends with few digits
@@ -47,6 +42,8 @@ class Laps:
 class OwnItems:
     """The `PassItems` of a party, for a pass that would have `length` items over the pooled data."""
 
+    are_counts = False
+
     def __init__(self, laps: Laps, length: int) -> None:
         self._laps = laps
         self.length = length
@@ -58,20 +55,8 @@ class OwnItems:
             raise StopIteration
         return next(self._laps)
 
-
-def count_epochs(frames: Sequence[FrameType]) -> int | None:
-    """Return the length of the `range` around the loop that some frames run, if their source shows it."""
-    code = find_loop(frames[-1]) if frames else None
-    if code is None:
-        return None
-    around = [each for each in ast.walk(code.scope) if isinstance(each, ast.For) and code.node in each.body]
-    evaluate = make_evaluator(frames[-1])
-    match around:
-        case [ast.For(iter=ast.Call(function, arguments))] if evaluate(function) is range:
-            values = [evaluate(each) for each in arguments]
-            if all(type(each) is int for each in values):
-                return len(range(*values))
-    return None
+    def reach(self, position: int) -> None:
+        """Do nothing, since the party's data have no positions."""
 
 
 class OwnPasses:
@@ -79,13 +64,15 @@ class OwnPasses:
 
     Args:
         processes: Those of this party.
+        epochs: The argument of that name.
     """
 
-    def __init__(self, party: Party, processes: int) -> None:
+    def __init__(self, party: Party, processes: int, epochs: int | None = None) -> None:
         assert party.own is not None
         self._party = party
         self._rows = party.own.rows
         self._processes = processes
+        self._epochs = epochs
         self._first: tuple[float, float] | None = None  # the items of this party's first iterable, and of all
         self._are_steps: bool | None = None
         self._laps: Laps | None = None
@@ -136,7 +123,7 @@ class OwnPasses:
             drawn: Iterable[Any] = ()
             if sampler is not None:
                 items = self.count_items(iterable)
-                epochs = count_epochs(list_consumers(sys._getframe()))
+                epochs = self._epochs or count_epochs()
                 drawn = sampler.draw(iterable, items, steps or (epochs and epochs * items))
             self._laps = Laps(iterable, drawn)
         return OwnItems(self._laps, length or self.count_items(iterable))

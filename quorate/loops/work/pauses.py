@@ -1,15 +1,21 @@
-"""Makes the workers one script between the passes of `split_work`, and at a script's conditions on its count."""
+"""Makes the workers one script between the passes of `split_work`, and in occasional validations and saves."""
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
 import torch
 
+from quorate.loops.script.own_model_uses import VALIDATES
 from quorate.loops.script.sharding import reshard
 from quorate.loops.step.step import Step
+from quorate.loops.work.validation_draws import ValidationDraws
+
+_SHORTEST_PERIOD = 5  # steps; what a script does more often, as for a moving average, is part of its training
+_USES = 4  # that tell the period
 
 
 class Pauses:
@@ -19,11 +25,32 @@ class Pauses:
         self._step = step
         self._script = step.script
         self._transport = step.transport
-        step.script.uses.before_use = self._show_for_condition
+        self._uses: dict[str, deque[int]] = defaultdict(lambda: deque(maxlen=_USES))  # their times, by their kind
+        self._time: int | None = None  # at which the weights were marked
+        self.draws: ValidationDraws | None = None
+        step.script.uses.before_use = self._prepare_use
+
+    def begin_iteration(self, position: int) -> None:
+        """Expect a validation or a save."""
+        script = self._script
+        script.is_in_iteration = True
+        if self._time != script.clock.time:  # the script may have changed its weights after the last step
+            self._time = script.clock.time
+            script.mark_weights()
+        if self.draws is not None:
+            self.draws.expect(position)
+
+    def end_iteration(self) -> None:
+        """Give the worker its own model and random numbers."""
+        self._script.is_in_iteration = False
+        if self.draws is not None:
+            self.draws.end()
+        self._script.between_passes.close()
 
     def begin_pass(self) -> None:
         """Give the worker its own model and random numbers."""
-        self._script.between_passes.close()
+        self.end_iteration()
+        self._time = None
         reshard(self._script.model)  # after a validation, the model shows whole copies of its parameters
         self._transport.passes.begin_pass()
 
@@ -47,12 +74,23 @@ class Pauses:
         if seed is not None:
             script.between_passes.seed_generators(seed)
 
-    def _show_for_condition(self) -> None:
+    def _is_occasional(self, kind: str) -> bool:
+        """Note a use of the model, and return False if such uses are frequent."""
+        times = self._uses[kind]
+        now = self._script.clock.time
+        if not times or times[-1] != now:
+            times.append(now)
+        return len(times) < _USES or now - times[0] >= _SHORTEST_PERIOD * (_USES - 1)
+
+    def _prepare_use(self, kind: str) -> None:
         """Show the common model to a validation or a save under a condition such as `step % 100 == 0`."""
         script = self._script
-        if not script.meets_condition or script.shown.is_active:
+        if script.is_in_iteration and not self._is_occasional(kind):
             return
-        script.meets_condition = False
+        if kind == VALIDATES and self.draws is not None:
+            self.draws.begin_validation()
+        if not script.is_in_iteration or not script.may_differ or script.shown.is_active:
+            return
         if all(each.are_unchanged() for each in script.writes):
             with torch.inference_mode(False):
                 self._pause(None, is_together=self._transport.processes.shards > 1)  # no process can use shards alone

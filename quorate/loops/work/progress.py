@@ -64,17 +64,18 @@ class Progress:
         if self._items is None:
             self._items = begin()
             self._undivided = None
-        return Rest(self._items, self.done, self._take)
+        return Rest(self._items, self)
 
 
 class Rest:
-    """The `PassItems` that follow the first `done` of a whole iteration."""
+    """The `PassItems` that follow those that a whole iteration has had."""
 
-    def __init__(self, whole: PassItems, done: int, take: Callable[..., Any]) -> None:
+    def __init__(self, whole: PassItems, progress: Progress) -> None:
         self._whole = whole
-        self._done = done
-        self._take = take
-        self.are_counts = isinstance(whole, Counts)
+        self._progress = progress
+        self._done = progress.done
+        self._take = progress._take
+        self.are_counts = whole.are_counts
 
     @property
     def length(self) -> int | None:
@@ -90,6 +91,11 @@ class Rest:
     def take(self, position: int) -> Any:
         """See `Items.take`."""
         return self._take(self._done + position)
+
+    def reach(self, position: int) -> None:
+        """See `PassItems`."""
+        self._whole.reach(self._done + position)
+        self._progress.done = self._done + position + 1
 
     @property
     def has_order(self) -> bool:

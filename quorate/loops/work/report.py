@@ -21,7 +21,7 @@ _IDLE = 4.0  # machines for each one that counts, from which on half of them add
 
 
 class TimeReport:
-    """Estimates one machine's time as this worker's own, plus a typical step for each one that it has skipped."""
+    """Estimates one machine's time as this worker's own, plus a typical step for each one that it has not computed."""
 
     def __init__(self, clock: Clock, processes: Processes, has_own_data: bool = False) -> None:
         self._clock = clock
@@ -30,6 +30,8 @@ class TimeReport:
         self._own_began = processes.read_own_seconds()
         self._first = (processes.now(), clock.made)
         self._step_seconds: deque[float] = deque(maxlen=_KEPT)
+        self._repeat_seconds: deque[float] = deque(maxlen=_KEPT)
+        self._repeated = 0  # steps that the script has gone through without computing them
         self._warm: tuple[float, int] | None = None  # the time and the steps at the end of the warm-up
         self._mark: float | None = None
         self._skipped = 0
@@ -55,10 +57,17 @@ class TimeReport:
         is_timed = self._clock.made < _EARLY or self._clock.made % _TIMED_EVERY == 1
         self._mark = self._processes.read_own_seconds() if is_timed else None
 
-    def sit_out(self) -> None:
-        """Note that the script has left that iteration to faster workers."""
+    def end_repeat(self, steps: int, were_made: bool) -> None:
+        """Count the steps since `begin_steps`, which were repeats; `were_made`: faster workers have made them."""
+        if self._mark is not None and steps:
+            self._repeat_seconds.append((self._processes.read_own_seconds() - self._mark) / steps)
         self._mark = None
-        self._sat_out += 1
+        self._repeated += steps
+        self._sat_out += steps * were_made
+        if not were_made and self._clock.is_behind:
+            self._missed += steps
+        elif not were_made:
+            self._skipped += steps
 
     def end_steps(self, made: int, skipped: int, share: float = 1.0, time_share: float = 1.0) -> None:
         """Count the steps since `begin_steps`, and those that are skipped after them.
@@ -141,6 +150,7 @@ class TimeReport:
             return
         saved = self._skipped + self._sat_out + self._spared
         alone = own_ended - self._own_began + saved * median(self._step_seconds)
+        alone -= self._repeated * median(self._repeat_seconds or [0.0])
         gain = (made + self._skipped) / computed
         unit = "process" if self._processes.shards == 1 else "node"
         baseline = f"One {unit} with the pooled data" if self._has_own_data else f"One {unit} alone"

@@ -3,30 +3,22 @@
 from __future__ import annotations
 
 import inspect
-import os
 import sys
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 from itertools import chain
-from types import FrameType
 from typing import Any, cast
 
 import torch.distributed as dist
 
 from quorate.core.errors import QuorateError
-from quorate.core.library_files import is_library_file
 from quorate.core.torchrun import under_torchrun
-from quorate.loops.source.statements import find_loop, has_source, is_in_for_loop
-from quorate.loops.source.variables import list_consumers, read_names
 from quorate.loops.work.progress import ByIterator, Progress
-from quorate.loops.work.stops import INDEX, LoopSource, Stop, passes_items_on, read_loop
 from quorate.loops.work.work import OPEN, UNSPLIT, Work
-from quorate.loops.work.wrappers import Unwrapped, find_first_count, is_bar, show_progress, unwrap, wrap_loader_within
+from quorate.loops.work.wrappers import Unwrapped, find_first_count, show_progress, unwrap, wrap_loader_within
 
-# The script may test its count where its source does not show that, counting from 0 or from 1.
-_USUAL_STOPS = (Stop(INDEX, 0, 50), Stop(INDEX, -1, 50))
 _PREFETCHED = 2  # items that a generator may load before it yields them
 _FOLLOWERS = ByIterator()
 _NOTHING = object()
@@ -35,17 +27,16 @@ _NOTHING = object()
 def split_work[Item](iterable: Iterable[Item]) -> Iterable[Item]:
     """Share the work of a loop over a loader or a `range` of steps among the workers of `quorate.distributed`.
 
-    Each worker gets other batches. A step of all workers counts as several of one machine, as measured in the run. The
-    loop skips as many iterations, and calls the script's schedulers for them. So it ends sooner, with the whole
-    schedule. After the loop, and until the next step, all workers have one model and the same random numbers, so their
-    validations decide alike. A single process gets the iterable itself.
+    Each worker gets different batches. The loop still runs all its iterations, so its counters, conditions and
+    schedules are one machine's. But an iteration whose work the other workers do only repeats a batch of this worker:
+    the model answers from memory, and nothing is learned. After the loop, and until the next step, all workers have one
+    model and the same random numbers, so their validations decide alike. A single process gets the iterable itself.
 
     Args:
         iterable: The same on all workers: a loader, a list or another iterable of batches, a `range` of steps, or one
-            of these within `enumerate` or `tqdm`. Its counts are those of one machine. They include the last one, and
-            those for which the loop has a condition such as `step % 100 == 0`. A loader that is split already, as by
-            a `DistributedSampler`, is used as it is. With `samples=` in `quorate.distributed`, it has this worker's own
-            data. A pass, and its `len`, then stand for the data of all workers, and a short loader begins again.
+            of these within `enumerate` or `tqdm`. A loader that is split already, as by a `DistributedSampler`, is
+            used as it is. With `samples=` in `quorate.distributed`, it has this worker's own data. A pass, and its
+            `len`, then stand for the data of all workers, and a short loader begins again.
 
     Raises:
         QuorateError: When it is iterated, if the processes have drawn different hold-out sets, or if two such loops or
@@ -68,63 +59,6 @@ def split_work[Item](iterable: Iterable[Item]) -> Iterable[Item]:
         UNSPLIT[:] = [(caller.f_code, caller.f_lineno)]
         return iterable
     return cast("Iterable[Item]", _SplitWork(iterable))
-
-
-def _describe_place(frame: FrameType) -> str:
-    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
-
-
-def _is_generator(frame: FrameType) -> bool:
-    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
-
-
-def _read_source(work: Work, start: int | None, counts_at_end: bool) -> LoopSource:
-    """Read the conditions of all loops through which the items of a pass go.
-
-    Args:
-        start: The first count of the pass, if it yields counts.
-        counts_at_end: Whether only the outermost loop gets them.
-    """
-    counted = work.script.clock.time - work.weight.pending
-    sources = []
-    own_start = None if counts_at_end else start
-    gets_items = True
-    for frame in list_consumers(sys._getframe()):
-        if counts_at_end and not _is_generator(frame):
-            own_start = start
-        if _is_generator(frame) and (is_library_file(frame.f_code.co_filename) or not is_in_for_loop(frame)):
-            continue
-        if frame.f_code.co_name == "<genexpr>":  # which has no statements to run at some counts
-            continue
-        code = find_loop(frame)
-        if code is None:
-            if gets_items:
-                sources.append(_describe_unknown_loop(work, frame, own_start is not None))
-            continue
-        sources.append(read_loop(frame, code, own_start, work.loop, counted))
-        if not passes_items_on(code):
-            own_start = None
-            gets_items = counts_at_end
-    return LoopSource(
-        [*(stop for each in sources for stop in each.stops), *(() if start is None else _USUAL_STOPS)],
-        limit=max((each.limit for each in sources), default=""),
-        unknown=tuple(line for each in sources for line in each.unknown),
-        is_read=all(each.is_read for each in sources),
-        guesses=0 if start is None else len(_USUAL_STOPS),
-    )
-
-
-def _describe_unknown_loop(work: Work, frame: FrameType, has_counts: bool) -> LoopSource:
-    place = _describe_place(frame)
-    if not is_in_for_loop(frame):
-        return LoopSource([], limit=f"the loop that takes its items by a call at {place}")
-    if has_counts and has_source(frame.f_code):
-        return LoopSource(
-            [], unknown=(f"any condition of the loop at {place}, whose file has changed since its start,",)
-        )
-    if has_counts and not work.script.clock.is_used:
-        work.processes.log(f"the source at {place} is unknown, so only multiples of 50 are sure to be counted")
-    return LoopSource([])
 
 
 def _get_work() -> Work:
@@ -165,13 +99,8 @@ class _SplitWork(_StandIn):
         found = unwrap(self._iterable)
         follower = _find_follower(found.iterable)
         items = _run_pass(work, found) if follower is None else follower.follow(found.iterable, work, found.start)
-        with closing(items), closing(_show_progress(work, items, found.bars)) as shown:
+        with closing(items), closing(show_progress(items, found.bars)) as shown:
             yield from found.follow(shown)
-
-
-def _show_progress(work: Work, items: Any, inner_bars: Sequence[Any]) -> Any:
-    owners = [read_names(each).get("self") for each in list_consumers(sys._getframe()) if _is_generator(each)]
-    return show_progress(items, inner_bars, list(filter(is_bar, owners)), work.script.clock)
 
 
 def _run_pass(work: Work, found: Unwrapped) -> Any:
@@ -179,7 +108,7 @@ def _run_pass(work: Work, found: Unwrapped) -> Any:
     start = found.start
     if start is None and (first := find_first_count(found.iterable)) is not None:
         start = first + progress.done
-    return work.run_pass(found.iterable, found.iterator, progress, start, partial(_read_source, work, start, False))
+    return work.run_pass(found.iterable, found.iterator, progress, start)
 
 
 def _find_follower(generator: Any) -> _Follower | None:
@@ -242,11 +171,10 @@ class _Follower:
         assert work is not None
         before = self._reached
         start = None if self._start is None else self._start + before
-        items = work.run_pass(progress.data, None, progress, start, partial(_read_source, work, start, True))
+        items = work.run_pass(progress.data, None, progress, start)
         with ExitStack() as stack:
             self._pass = stack
-            stack.enter_context(closing(items))
-            for position, item in stack.enter_context(closing(_show_progress(work, items, ()))):
+            for position, item in stack.enter_context(closing(items)):
                 self._waiting.append(before + position)
                 self._reached = before + position + 1
                 yield item

@@ -2,203 +2,197 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
 from math import ceil
-from typing import Any, NamedTuple
 
-from torch.optim import Optimizer
-
-from quorate.loops.work.accumulation import AccumulationWatch, has_gradients
+from quorate.loops.step.watched import WatchedScript
 from quorate.loops.work.cadence import Cadence
-from quorate.loops.work.stops import LoopSource
-from quorate.training.division import Division, Pieces
+from quorate.training.division import Pieces
 
-_PATIENCE = 8  # steps that are begun whole, after which a loop whose steps keep differing is left as it is
-_OWN_COUNTER = (
-    "the script counts them by itself; take the count from the pass, as in `for index, batch in"
-    " quorate.split_work(enumerate(loader))` with `if (index + 1) % accumulation == 0:`"
+_PATIENCE = 8  # steps that are observed or checked, after which a loop whose steps keep differing is left as it is
+READS_EARLY = (
+    "the script reads or changes its gradients before a step's last micro-batch, and a worker has only its own part of"
+    " them there; clip them only just before `optimizer.step()`"
 )
-_SAME_BATCHES = "all workers compute the same ones"
-_NOT_DIVIDED = "each worker computes all {count} micro-batches of a step, which gains less than dividing them, since {}"
+COMMUNICATES = "the model makes collective calls in its forward or backward pass, as `SyncBatchNorm` does"
+_IRREGULAR = "the steps keep differing in their number of backward passes; if they have one, pass it as `accumulation=`"
+_WHOLE = (
+    "each worker computes all {count} micro-batches of a step, which gives one machine's model, but no speed-up, since"
+    " {problem}. With `divide=False`, the workers take different batches, and the model may end a little worse"
+)
+_FORWARD = (
+    "each worker runs the forward passes of all micro-batches, and only its own backward passes, which gives one"
+    " machine's model, but at most three times sooner, since {problem}"
+)
 _INNER_LOOP = (
     "an iteration has {count} backward passes before its step. If these are micro-batches, the workers end sooner if"
     " they divide them; write the inner loop as `for ... in quorate.split_step(...)`"
 )
-_FEWEST = (
-    "each worker runs at least {fewest} of a step's {count} iterations, since the script does something only in some of"
-    " them, as under `if index % {count} == 0:`; do that in the iteration of the step, and the workers may end sooner"
-)
-_UNEQUAL = (
-    "{processes} processes can't share {count} micro-batches equally, so some repeat one without any weight. A count"
-    " over all processes, such as TRL's `num_tokens`, includes these. A multiple of {processes} avoids that"
-)
 _NO_ROWS = "`cut_batches` has no effect, since only a `DataLoader` with a `batch_size` and a length can cut its batches"
 
 
-class Stepped(NamedTuple):
-    """A step that has been made with all its iterations.
+@dataclass
+class Observed:
+    """What a script has done since its last step.
 
     Args:
-        items: The number of its iterations.
-        last: The count of the last one; None if the script gets no counts.
-        ends_pass: Whether that is the last one of the pass.
-        rows: Those of a batch if the loader can cut it; otherwise 0.
+        items: Its iterations, from the first one with a backward pass on.
+        is_complete: Whether each of these has had one.
+        inner: The iterations of its longest inner loop.
+        problem: Why its micro-batches can't be divided.
+        has_inner_steps: Whether another optimizer has stepped, so that the iterations are no micro-batches.
+        has_collectives: Whether it has made a collective call before its last micro-batch.
+        callers: The lines that have called `backward()`.
     """
 
-    items: int
-    last: int | None
-    ends_pass: bool
-    source: LoopSource
-    rows: int = 0
+    items: int = 0
+    is_complete: bool = True
+    inner: int = 0
+    problem: str = ""
+    has_inner_steps: bool = False
+    has_collectives: bool = False
+    callers: Counter[Hashable] = field(default_factory=Counter)
 
 
 class StepShape:
-    """Tells its findings to a `Division`.
+    """Tells its findings to the script's `Division` and `ScriptFacts`."""
 
-    Args:
-        processes: Those that share the data, if their number is fixed; otherwise 0.
-    """
-
-    def __init__(
-        self, division: Division, optimizers: Sequence[Optimizer], processes: int, log: Callable[[str], None]
-    ) -> None:
-        self._division = division
-        self._optimizers = optimizers
-        self._processes = processes
+    def __init__(self, script: WatchedScript, log: Callable[[str], None]) -> None:
+        self._script = script
+        self._division = script.division
         self._log = log
         self._told: set[str] = set()
-        self._watched = 0  # steps since the observation has begun
-        self._last = 0  # the iterations of the last whole step
-        self._counts: list[int] = []  # of the counters before the present step
+        self._last = 0  # the iterations of the last step
+        self._was_unexpected = False  # that number
+        self._is_irregular = False  # then the workers may not see a change at the same step
+        self.is_declared = False
+        """Whether a framework has given its accumulation, which is known to be a plain sum."""
         self.usual = 0
         """The iterations of a step that have been judged."""
-        self.counters: Sequence[Any] = ()
-        """The result of `find_counters` for the script."""
-        self.has_same_batches: Callable[[], bool] = bool
-        """Returns whether all workers are known to have computed the same first batch."""
-        self.watch: AccumulationWatch | None = None
-        """That of the present step, while the steps are observed."""
-        self.cadence: Cadence | None = None
-        """That of a loop whose iterations are micro-batches that can be divided."""
-        self.inner = 0
-        """The micro-batches of an inner loop that can be divided."""
-        self.inner_watch: AccumulationWatch | None = None
-        """That of the present step's first inner loop, while the steps are observed."""
-        self.rows = 0
-        """Those of a batch that can be cut."""
+        self.postpones = False
+        """Whether the script's collective calls keep the workers at the same iteration."""
+        self.holds_batches = script.given.reuse_outputs is not False
+        """False if each iteration needs its own batch."""
+        self.follows_first = False
+        """Whether only the first worker's gradient counts, since a check has changed the state of the others."""
         self.observe()
 
     def observe(self) -> None:
         """Make the next steps whole, and judge them anew."""
         self._division.is_observing = self._division.setting and not self._division.is_given
         self._division.divided_steps = 0
-        self._watched = 0
-        self.cadence = None
+        self._watched = 0  # steps since then
+        self.cadence: Cadence | None = None
+        """That of a loop whose iterations are micro-batches that can be divided."""
         self.inner = 0
+        """The micro-batches of an inner loop that can be divided."""
         self.rows = 0
+        """Those of a batch that can be cut."""
+        self.needs_check = False
+        """Whether the next divided step is to be checked."""
 
-    def declare(self, items: int, last: int) -> None:
-        """Learn the accumulation of a framework, which is known to be a plain sum."""
+    def expect(self, items: int) -> None:
+        """Learn that the steps have a number of iterations from now on."""
+        if self.usual not in (0, items):
+            self._last = items
+            self.observe()
+
+    def declare(self, items: int) -> None:
+        """Learn the accumulation of a framework that counts its micro-batches by itself."""
         division = self._division
-        may_be_cut = items == 1 and division.may_cut and self.usual <= 1
-        if not division.setting or division.is_given or may_be_cut:
+        self.is_declared = items > 1 or not division.may_cut
+        if not division.setting or division.is_given or not self.is_declared:
             return
-        if items == 1:
-            self._settle(1)
-            return
-        if self.cadence is None or self.cadence.items != items:
-            self._settle(items, Pieces(items, micro_batches=items))
-        self.cadence = Cadence(items, last)
+        if items != self.usual:
+            self._settle(items, Pieces(items, micro_batches=items) if items > 1 else None)
+        self.cadence = Cadence(items, items - 1, follows_index=True) if items > 1 else None
 
-    def begin_step(self) -> None:
-        """Note that the script begins a step."""
-        self._watched += 1
-        if self._division.is_observing and self._watched > _PATIENCE:
-            self._settle(self._last)
-        self.watch = AccumulationWatch(self._optimizers) if self._division.is_observing else None
-        self.inner_watch = None
-        self._counts = [each.step for each in self.counters]
+    def end_step(self, step: Observed, index: int, is_expected: bool, ends_pass: bool, rows: int) -> None:
+        """Judge a step.
 
-    def end_step(self, step: Stepped) -> None:
-        """Judge a step that was not divided, if it is like the last one."""
-        if step.ends_pass and step.items < self._last:
+        Args:
+            index: That of its last iteration.
+            is_expected: Whether it has come where it was predicted, or is the first one of its pass.
+            rows: Those of a batch if the loader can cut it; otherwise 0.
+        """
+        if self.cadence is not None:
+            self.cadence.note_step(index, ends_pass)
+        if self.is_declared or (ends_pass and step.items < self._last):
             return
-        is_repeated = step.items == self._last
-        self._last = step.items
-        if self.watch is None:
-            if is_repeated and step.items != self.usual:
-                self.usual = step.items
+        given = self._script.given.accumulation
+        items = step.items if step.is_complete else 0
+        before, self._last = self._last, items
+        if not self._division.is_observing:
+            has_changed = items not in (0, self.usual) and not is_expected and given is None
+            if has_changed and items == before and not self._is_irregular:
+                self.usual = items
                 self.observe()
+            self._is_irregular |= before not in (0, items, self.usual) and self._was_unexpected
+            self._was_unexpected = has_changed
             return
-        cadence = self._find_cadence(step)
-        if self.inner_watch is not None and step.items == 1:
-            self._judge_inner_loop(self.inner_watch)
-        elif step.items > 1 and (is_repeated or (cadence and cadence.is_shown_by(step.source.stops))):
-            self._judge_iterations(self.watch, cadence, step)
-        elif step.items == 1 and is_repeated:
-            self._judge_batch(self.watch, step)
+        self._watched += 1
+        self._was_unexpected = False
+        self.postpones = step.has_collectives
+        if step.inner > 1 and step.items == 1 and not step.has_inner_steps:
+            self._judge_micro_batches(step, step.inner, None)
+        elif step.items > 1 and items and not step.has_inner_steps and given != 1:
+            self._judge_micro_batches(step, given or items, Cadence(given or items, index))
+        elif items == before > 0 and (given or 1) == 1:
+            self._judge_batch(step, rows)
+        elif self._watched >= _PATIENCE and step.items > 1 and not step.has_inner_steps:
+            self._refuse(step.items, step.items, _IRREGULAR)
+        elif self._watched >= _PATIENCE:
+            self._settle(step.items)
 
-    def refuse_own_counter(self) -> None:
-        """Learn that a step has not come at the count at which it was expected, but after as many iterations."""
-        self._refuse(self.usual, _OWN_COUNTER)
-
-    def tell_of_padding(self, processes: int) -> None:
-        """Say once if some of the processes that average their gradients have a smaller share than the others."""
-        count = self._division.pieces.micro_batches
-        if count > 1 and count % processes:
-            self._tell(_UNEQUAL.format(processes=processes, count=count))
-
-    def _find_cadence(self, step: Stepped) -> Cadence | None:
-        zeroes_first = has_gradients(self._optimizers)
-        for counter, before in zip(self.counters, self._counts, strict=False):
-            if counter.step - before == step.items:
-                return Cadence(step.items, counter.step - 1, counter)
-        return None if step.last is None else Cadence(step.items, step.last, zeroes_first=zeroes_first)
-
-    def _judge_iterations(self, watch: AccumulationWatch, cadence: Cadence | None, step: Stepped) -> None:
-        source = step.source
-        problem = watch.find_problem()
-        for line in filter(None, (*source.unknown, source.limit)):
-            problem = f"{line} needs every iteration"
-        if cadence is None:
-            problem = _OWN_COUNTER
-        elif self.has_same_batches():
-            problem = _SAME_BATCHES
-        if problem or cadence is None:
-            self._refuse(step.items, problem)
+    def _judge_micro_batches(self, step: Observed, count: int, cadence: Cadence | None) -> None:
+        items = 1 if cadence is None else count
+        if step.problem or self.follows_first:
+            self._refuse(items, count, step.problem or _IRREGULAR)
             return
-        fewest = cadence.count_fewest(step.last, source.stops)
-        if fewest > ceil(step.items / (self._processes or step.items)):
-            self._tell(_FEWEST.format(fewest=fewest, count=step.items))
-        self._settle(step.items, Pieces(step.items, fewest, micro_batches=step.items))
+        self._settle(items, Pieces(count, micro_batches=count))
         self.cadence = cadence
+        self.inner = count if cadence is None else 0
+        self.needs_check = self._script.given.reuse_outputs is not True
+        self._note_facts()
 
-    def _judge_inner_loop(self, watch: AccumulationWatch) -> None:
-        count = watch.iterations
-        problem = watch.find_problem()
-        if count > 1 and problem:
-            self._refuse(count, problem)
-            self.usual = 1
-        elif count > 1:
-            self._settle(1, Pieces(count, micro_batches=count))
-            self.inner = count
-        elif self._watched > 1:
-            self._settle(1)
-
-    def _judge_batch(self, watch: AccumulationWatch, step: Stepped) -> None:
-        if self._division.may_cut and step.rows > 1:
-            self._settle(1, Pieces(step.rows))
-            self.rows = step.rows
+    def _judge_batch(self, step: Observed, rows: int) -> None:
+        if self._division.may_cut and rows > 1 and step.items == 1:
+            self._settle(1, Pieces(rows))
+            self.rows = rows
             return
-        self._settle(1)
-        if self._division.may_cut and not step.rows:
+        self._settle(step.items)
+        if self._division.may_cut and not rows:
             self._tell(_NO_ROWS)
-        if (count := watch.count_repeated_passes()) > 1:
+        if step.items == 1 and (count := max(step.callers.values(), default=0)) > 1:
             self._tell(_INNER_LOOP.format(count=count))
 
-    def _refuse(self, items: int, problem: str) -> None:
-        self._settle(items)
-        self._tell(_NOT_DIVIDED.format(problem, count=items))
+    def end_check(self, problem: str | None, items: int) -> None:
+        """Take the result of `find_problem` for a step with a number of iterations."""
+        if not self.needs_check:  # the accumulation has just changed
+            return
+        self._watched += 1
+        count = self._division.pieces.total
+        if self.cadence is not None and items != self.cadence.items and self._script.given.accumulation is None:
+            problem = problem or None  # the first step may have been longer than the others
+            if items > 1 and self._watched < _PATIENCE:
+                self.usual = self.cadence.items = items
+                self._division.pieces = self._limit(Pieces(items, micro_batches=items))
+        if problem == "":
+            self.needs_check = False
+        elif problem and self.holds_batches:
+            self.holds_batches = False
+            self._tell(_FORWARD.format(problem=problem))
+        elif self._watched >= (_PATIENCE if problem else 4 * _PATIENCE):
+            # What the repeats have changed, such as a recurrent state, may fade. A `GradScaler` may skip many steps.
+            self.follows_first = True
+            self._refuse(self.usual, count, problem or _IRREGULAR)
+        self._note_facts()
+
+    def _refuse(self, items: int, count: int, problem: str) -> None:
+        self._settle(items, Pieces(count, micro_batches=count, fixed_share=1.0))
+        self._tell(_WHOLE.format(problem=problem, count=count))
 
     def _tell(self, text: str) -> None:
         if text not in self._told:
@@ -211,9 +205,14 @@ class StepShape:
         self.usual = items
         self._division.is_observing = False
         self._division.pieces = Pieces() if pieces is None else self._limit(pieces)
+        self._note_facts()
+
+    def _note_facts(self) -> None:
+        count = self._division.pieces.micro_batches
+        self._script.facts = self._script.facts._replace(accumulation=count, reuse_outputs=self.holds_batches)
 
     def _limit(self, pieces: Pieces) -> Pieces:
         """Return the pieces with the limits that the nodes set."""
         size = self._division.node_size
-        joined = size if pieces.fewest * size <= pieces.total else 1
+        joined = size if size <= pieces.total else 1
         return pieces._replace(most=ceil(pieces.total / joined), joined=joined)

@@ -13,7 +13,7 @@ _TIMED_EVERY = 8  # steps, once enough are known; reading a time waits for a GPU
 
 
 class StepTimes:
-    """A step's time is a fixed part, plus a part that is proportional to the worker's share.
+    """A step's time has a fixed part, a part that is proportional to the worker's share, and that of its repeats.
 
     Args:
         now: Returns a time that stands still during exchanges.
@@ -23,9 +23,10 @@ class StepTimes:
         self._now = now
         self._steps = 0
         self._began: float | None = None
-        self._computed = 0.0  # the time at which the last backward pass has ended
+        self._lapped = 0.0
+        self._useful = 0.0  # the time up to then in which the worker has computed its share
         self._whole = inf  # the shortest time of a step with a whole batch
-        self._times: deque[tuple[float, float]] = deque(maxlen=_KEPT)  # fixed and proportional, of a whole step
+        self._times: deque[tuple[float, float]] = deque(maxlen=_KEPT)  # of a whole step, and its fixed share
         self._first_ends: dict[Hashable, list[float]] = {}  # of the first step's backward passes, by their caller
 
     def begin_step(self) -> None:
@@ -33,11 +34,18 @@ class StepTimes:
         self._steps += 1
         is_timed = len(self._times) < _KEPT or self._steps % _TIMED_EVERY == 1
         self._began = self._now() if is_timed else None
+        self._lapped = self._began or 0.0
+        self._useful = 0.0
 
-    def end_backward(self) -> None:
-        """Note that a backward pass has ended."""
-        if self._began is not None:
-            self._computed = self._now()
+    def read(self) -> float:
+        """Return the time; 0 in a step that is not timed."""
+        return 0.0 if self._began is None else self._now()
+
+    def lap(self, is_useful: bool) -> None:
+        """Note whether the time since the last call is that of the worker's share; the rest of a step is fixed."""
+        now = self.read()
+        self._useful += (now - self._lapped) * is_useful
+        self._lapped = now
 
     def end_first_backward(self, caller: Hashable) -> None:
         """Note that a backward pass of the first step has ended."""
@@ -54,27 +62,33 @@ class StepTimes:
         if self._began is not None:
             self._whole = min(self._whole, self._now() - self._began)
 
-    def end_step(self, share: float, is_cut: bool) -> None:
-        """End a step of which this process has computed a share."""
+    def end_step(self, share: float, reused_seconds: float, is_cut: bool) -> None:
+        """End a step of which this process has computed a share, some seconds of it in repeats."""
         if self._began is None:
             return
-        seconds = self._now() - self._began
+        now = self._now()
+        seconds = now - self._began
+        self._began = None
+        fixed = now - self._lapped
         # Micro-batches take equally long. Fewer rows may not be faster at all, so only a comparison tells.
-        proportional = max(0.0, self._computed - self._began) / share
-        if is_cut and share < 1:
-            proportional = min(proportional, max(0.0, self._whole - seconds) / (1 - share))
-        elif is_cut:
+        proportional = (self._useful + reused_seconds) / share
+        if is_cut and share == 1:
             self._whole = seconds
             return
-        self._times.append((max(0.0, seconds - share * proportional), proportional))
+        if is_cut:
+            proportional = min(proportional, max(0.0, self._whole - seconds) / (1 - share))
+            fixed = seconds - share * proportional
+        whole = fixed + proportional
+        if whole > 0:
+            unsaved = fixed / whole if share == 1 else (seconds / whole - share) / (1 - share)
+            self._times.append((whole, min(1.0, max(0.0, unsaved))))
 
     @property
     def whole_seconds(self) -> float:
         """The time that a whole step would take; 0 if it is unknown."""
-        return median_low(map(sum, self._times)) if self._times else 0.0
+        return median_low(whole for whole, _ in self._times) if self._times else 0.0
 
     @property
     def fixed_share(self) -> float:
         """The share of that time which a division leaves."""
-        shares = [fixed / (fixed + rest) for fixed, rest in self._times if fixed + rest]
-        return median_low(shares) if shares else 0.0
+        return median_low(share for _, share in self._times) if self._times else 0.0

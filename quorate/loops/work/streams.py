@@ -5,12 +5,15 @@ from __future__ import annotations
 import inspect
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import chain, islice
 from typing import Any
 
+from torch.utils.data import DataLoader
+
 from quorate.core.prng import Rand
 from quorate.loops.script.clock import Place
+from quorate.loops.script.hooks import replace_attributes
 from quorate.loops.work.common_draws import draw_in_common, find_generators, seed_generators
 from quorate.loops.work.loaders import keeps_position
 from quorate.programs.rounds.messages import Cursor
@@ -30,7 +33,13 @@ def can_be_read_again(iterable: Any) -> bool:
 def begin_lap(iterable: Iterable[Any], seed: int) -> Iterator[Any]:
     """Return an iterator for which the iterable's own random generators have the same seeds on all processes."""
     seed_generators(find_generators(iterable), seed)
-    return iter(iterable)
+    return _begin_in_order(iterable)
+
+
+def _begin_in_order(iterable: Iterable[Any]) -> Iterator[Any]:
+    """Return an iterator; a loader's processes deliver in turn, since the workers tell batches apart by position."""
+    with replace_attributes(iterable, in_order=True) if isinstance(iterable, DataLoader) else nullcontext():
+        return iter(iterable)
 
 
 class Begun:
@@ -67,7 +76,7 @@ class Begun:
     def resume(self) -> Iterator[Any]:
         """Return the iterator of the first pass, without any seed."""
         if self._iterator is None:
-            return iter(self.iterable)
+            return _begin_in_order(self.iterable)
         items, self._items = self._items, []
         iterator, self._iterator = self._iterator, None
         return chain(iter(items), iterator)

@@ -1,17 +1,18 @@
-"""Chooses the iterations of a step that one process runs, and the micro-batch that each of them gets.
+"""Chooses the micro-batches of a step that one process computes.
 
-A script decides by its count when it steps, so every process runs the step's last iteration, whichever micro-batch it
-has. The backward passes are scaled so that the mean of all processes' gradients is that of the whole step.
+Every process runs all iterations of the step, and the one with a micro-batch's own index computes its gradient. So the
+sum over the processes is one machine's gradient, whatever the script does at which index. In its other iterations, a
+process repeats its own nearest batch. It gets that batch early, so that no iteration has one of an earlier step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
-from math import ceil
 from typing import NamedTuple
 
 from quorate.loops.script.clock import Place
+from quorate.loops.script.repeats import Role
 
 
 class Pick(NamedTuple):
@@ -26,13 +27,24 @@ class Turn(NamedTuple):
 
     Args:
         position: That of the count which the script gets.
-        pick: Its item; None for the next one that is dealt to this process alone.
-        scale: The factor of its backward passes; 0 if another process has that item, too.
+        source: The position of its item.
     """
 
     position: int
-    pick: Pick | None = None
-    scale: float = 1.0
+    source: int
+    role: Role = Role()
+
+
+class Part(NamedTuple):
+    """The micro-batches of a step whose offset is `number`, modulo `parts`.
+
+    Args:
+        factor: That of their summed gradient, with which the mean over the processes is the step's gradient.
+    """
+
+    number: int = 0
+    parts: int = 1
+    factor: float = 1.0
 
 
 def shift_picks(picks: Iterator[Pick], offset: int) -> Iterator[Pick]:
@@ -40,47 +52,46 @@ def shift_picks(picks: Iterator[Pick], offset: int) -> Iterator[Pick]:
     return (each._replace(position=offset + each.position) for each in picks)
 
 
-def _choose(positions: range, required: Collection[int], least: int) -> list[int]:
-    """Return the required positions, and the last of the others until there are at least a number."""
-    others = [each for each in reversed(positions) if each not in required]
-    return sorted([*required, *others[: max(0, least - len(required))]])
+def count_parts(items: int, most: int, are_equal: bool) -> int:
+    """Return the parts of a step, of which all may have to be equally large."""
+    return next(each for each in range(min(items, most), 0, -1) if not are_equal or items % each == 0)
 
 
-def plan_own_batches(step: range, own: int, required: Collection[int]) -> list[Turn]:
-    """Return the turns of a process that estimates the gradient of a step from `own` micro-batches."""
-    shown = _choose(step, {*required, step[-1]}, own)
-    return [Turn(each, scale=len(step) / len(shown)) for each in shown]
+def find_exact_part(place: Place, count: int) -> Part:
+    """Return a process's part. If there are more processes than parts, several compute the same one."""
+    number = place.number % place.size % count
+    copies = len(range(number, place.size, count))
+    return Part(number, count, place.size / copies)
 
 
-def plan_exact_share(step: range, place: Place, required: Collection[int], pads: bool = True) -> list[Turn]:
-    """Return the turns of a process that has its share of one machine's micro-batches.
+def plan_turns(step: range, part: Part, holds_batches: bool = True, postpones: bool = False) -> list[Turn]:
+    """Return the turns of a process.
 
     Args:
-        pads: Whether all processes run equally many iterations, which a script's own collective calls need.
+        holds_batches: False if each iteration gets its own batch, and so runs a forward pass.
+        postpones: Whether all processes run their backward passes in the same iterations.
     """
-    own = [each for each in step if each % place.size == place.number % place.size]
-    least = ceil(len(step) / place.size) if pads else len(own)
-    shown = _choose(step, {*required, step[-1]}, least)
-    picked = _choose(step, own, len(shown))
-    pairs = zip(shown, picked, strict=True)
-    return [Turn(position, Pick(each), place.size if each in own else 0.0) for position, each in pairs]
-
-
-def plan_exact_items(step: range, place: Place, pads: bool, needs_last: bool) -> list[Turn]:
-    """Return `plan_exact_share` for an inner loop, whose positions are those of its micro-batches."""
-    turns = [
-        Turn(each.pick.position, scale=each.scale) for each in plan_exact_share(step, place, (), pads) if each.pick
-    ]
-    if needs_last and turns[-1].position != step[-1]:
-        turns.append(Turn(step[-1], scale=0.0))
+    own = step[part.number :: part.parts]
+    turns = []
+    for offset, position in enumerate(step):
+        span, place = divmod(offset, part.parts)
+        source = own[min(span, len(own) - 1)] if holds_batches else position
+        begins_span = not holds_batches or (place == 0 and span < len(own))
+        waits = postpones and place < part.parts - 1 and position < step[-1]
+        turns.append(Turn(position, source, Role(position in own, begins_span, position < source, waits)))
     return turns
 
 
-def plan_rotating_items(step: range, own: int, number: int) -> list[Turn]:
-    """Return `own` turns of an inner loop, which follow those of the number before, so that each item has its turn."""
-    own = min(own, len(step))
-    positions = sorted((number * own + offset) % len(step) for offset in range(own))
-    return [Turn(each, scale=len(step) / own) for each in positions]
+def plan_without_repeats(step: range, part: Part) -> list[Turn]:
+    """Return the turns of a framework that counts the other micro-batches by itself.
+
+    All processes get equally many, since a forward pass may make collective calls; a surplus one is not real.
+    """
+    own = step[part.number :: part.parts]
+    count = len(step[:: part.parts])
+    sources = [*own, *[step[-1]] * (count - len(own))]
+    pairs = zip(step[-count:], sources, strict=True)
+    return [Turn(position, source, Role(is_real=source in own)) for position, source in pairs]
 
 
 def divide_rows(rows: int, shares: Sequence[int]) -> list[range]:
@@ -89,7 +100,7 @@ def divide_rows(rows: int, shares: Sequence[int]) -> list[range]:
     return [range(start, end) for start, end in pairwise([0, *ends])]
 
 
-def plan_exact_rows(position: int, rows: int, place: Place) -> Turn:
-    """Return the turn of a process that has its share of one machine's batch, whose loss is a mean over its rows."""
+def pick_rows(position: int, rows: int, place: Place) -> tuple[Pick, float]:
+    """Return a process's share of one machine's batch, whose loss is a mean over its rows, and its factor."""
     own = divide_rows(rows, [1] * place.size)[place.number % place.size]
-    return Turn(position, Pick(position, own or range(1)), place.size * len(own) / rows)
+    return Pick(position, own or range(1)), place.size * len(own) / rows

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from os.path import basename
@@ -17,29 +17,25 @@ import torch
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.core.torch_internals import get_parameter_table, list_inner_schedulers
+from quorate.loops.script.epoch_count import count_epochs
 from quorate.loops.script.same_data import is_split
 from quorate.loops.script.schedulers import Schedulers, ends_after
 from quorate.loops.script.script_objects import ScriptObjects, find_length
-from quorate.loops.source.statements import find_loop
-from quorate.loops.source.variables import list_consumers, list_variables, read_names
+from quorate.loops.script.variables import list_variables
 from quorate.loops.step.step import Step
-from quorate.loops.work.body_watch import BodyWatch
-from quorate.loops.work.cadence import find_counters
 from quorate.loops.work.data_check import Verdict, compare_data, require_no_overlap
 from quorate.loops.work.divider import Divider
 from quorate.loops.work.in_order import begin_own_pass, describe_own_order
 from quorate.loops.work.items import Counts, Items, PassItems, is_sequence
 from quorate.loops.work.loaders import has_indices, keeps_position
-from quorate.loops.work.own_data import OwnPasses, count_epochs
+from quorate.loops.work.own_data import OwnPasses
 from quorate.loops.work.own_schedules import Stretched, follow_own_loaders, has_length
 from quorate.loops.work.passes import Passes
 from quorate.loops.work.pauses import Pauses
 from quorate.loops.work.prepared_schedules import follow_processes
 from quorate.loops.work.progress import Progress
-from quorate.loops.work.recorder import Recorder
-from quorate.loops.work.repeated_calls import is_scheduler
-from quorate.loops.work.stops import LoopSource
 from quorate.loops.work.streams import Begun
+from quorate.loops.work.validation_draws import ValidationDraws
 from quorate.loops.work.weights import CURRENT, Weight
 from quorate.loops.work.wrappers import find_first_count, forget_unused_iterators, is_bar, shuffle_again
 
@@ -151,8 +147,7 @@ class Work:
         self.compared = 1
         """The processes that have compared their data."""
         self.are_alike = True
-        """Whether the passes have one length, and the same conditions, on all processes."""
-        self._watches: dict[tuple[CodeType, int], BodyWatch] = {}
+        """Whether the passes have one length on all processes."""
         self._trains_in_eval_mode: bool | None = None
         self._body_sets_mode = False
         self._begun = 0  # passes, also those over split data
@@ -161,7 +156,8 @@ class Work:
         self._own: OwnPasses | None = None
         self._party = step.transport.party
         if self._party.own is not None and not self._party.keeps_steps:
-            self._own = OwnPasses(self._party, len(self.processes.gather(None)) if step.transport.has_server else 1)
+            processes = len(self.processes.gather(None)) if step.transport.has_server else 1
+            self._own = OwnPasses(self._party, processes, self.script.given.epochs)
         self._stretched: list[Any] = []
         if step.transport.has_server and UNSPLIT:
             self._warn_of_early_call(*UNSPLIT.pop())
@@ -187,7 +183,7 @@ class Work:
             self._is_open = True
             yield
 
-    def open_passes(self, iterable: Any, source: LoopSource, calls_schedulers: bool = True) -> Passes | None:
+    def open_passes(self, iterable: Any, calls_schedulers: bool = True) -> Passes | None:
         """Return the loop's passes; None if the data are split already. The first call is a collective.
 
         Args:
@@ -197,7 +193,7 @@ class Work:
             self._has_compared = True
             self.script.may_repeat_data = False
             if self._party.own is None:
-                verdict = self._compare_shards(self._compare_workers(iterable, source))
+                verdict = self._compare_shards(self._compare_workers(iterable))
             else:
                 verdict = Verdict.SAME if self._own is not None else Verdict.SPLIT
             if self._party.keeps_steps and self._party.own is not None:
@@ -206,6 +202,7 @@ class Work:
                 notes = _NOTES if self.processes.shards == 1 else _NOTES | {Verdict.SPLIT: _SPLIT_OVER_NODES}
                 if verdict != Verdict.SPLIT or not self.script.division.is_given:
                     self.processes.log(notes[verdict])
+            self.script.facts = self.script.facts._replace(data="split" if verdict == Verdict.SPLIT else "same")
             if verdict != Verdict.SPLIT:
                 schedulers = self._objects.list_schedulers(self.script.optimizers)
                 if self._own is not None:
@@ -220,7 +217,6 @@ class Work:
                 arguments = (place, schedulers, self.length, self.weight, divider)
                 self.passes = Passes(self.script, self._step.transport, *arguments)
                 self.passes.report.came_too_late = self._step.transport.is_over
-                self._stack.callback(self.passes.draws.release_script)
                 self._step.on_finish = self._finish
         return self.passes
 
@@ -244,7 +240,8 @@ class Work:
             return list(schedulers)
         items = own.count_items(data)
         own_items = find_length(data) or items
-        epochs = count_epochs(list_consumers(sys._getframe()))
+        epochs = self.script.given.epochs or count_epochs()
+        self.script.facts = self.script.facts._replace(epochs=epochs)
         if epochs and own_items < items and self.length == epochs * own_items:
             raise QuorateError(
                 f"`steps` is {self.length}, as for {epochs} epochs over this party's loader, but an epoch over all"
@@ -277,17 +274,19 @@ class Work:
             return verdict
         return Verdict(max(self.processes.gather(verdict.value)))
 
-    def _compare_workers(self, iterable: Any, source: LoopSource) -> Verdict:
+    def _compare_workers(self, iterable: Any) -> Verdict:
         gather = self.processes.gather_replicas
         plain = iterable.iterable if isinstance(iterable, Begun) else iterable
         first = find_first_count(plain)
-        stops = [each._replace(line="") for each in source.stops]
         order = describe_own_order(plain) if has_indices(plain) else []
-        own = [is_split(plain, self.processes.shards), first, [find_length(plain), stops], order]
+        own = [is_split(plain, self.processes.shards), first, find_length(plain), order]
         are_split, firsts, shapes, orders = zip(*gather(own), strict=True)
         self._has_one_order = all(each == orders[0] for each in orders) and not self._step.transport.has_server
         self.compared = len(shapes)
         self.are_alike = all(each == shapes[0] for each in shapes)
+        if self.script.given.data is not None:
+            self.script.has_same_data = self.script.given.data == "same"
+            return Verdict.SAME if self.script.has_same_data else Verdict.SPLIT
         if any(are_split) or len(set(firsts)) > 1:
             return Verdict.SPLIT
         if self.script.division.is_given and first is None and len(shapes) > 1 and has_indices(plain):
@@ -295,8 +294,7 @@ class Work:
         if len(shapes) == 1:
             return Verdict.SAME
         if isinstance(plain, range) or first is not None:
-            frames = list_consumers(sys._getframe())
-            require_no_overlap({name.text: value for each in frames for name, value in list_variables(each)}, gather)
+            require_no_overlap(dict(list_variables()), gather)
         if first is not None:
             return Verdict.SAME
         is_indexed = is_sequence(iterable) or has_indices(iterable) or isinstance(iterable, Begun)
@@ -325,8 +323,8 @@ class Work:
     def _note_mode(self, is_training: bool) -> None:
         # If a body calls `train()` before its step, its later passes may begin in evaluation mode.
         self._body_sets_mode |= is_training and self._begun == 1 and not self.script.clock.made
-        if self.passes is not None:
-            self.passes.draws.note_mode(is_training)
+        if is_training and self._pauses.draws is not None:
+            self._pauses.draws.end_validation()
 
     def is_validation(self) -> bool:
         """Return whether a pass that begins now is not for training, as in a loop that serves both."""
@@ -344,12 +342,7 @@ class Work:
             self.end_late_steps()
 
     def run_pass(
-        self,
-        iterable: Any,
-        begun: Iterator[Any] | None,
-        progress: Progress,
-        start: int | None,
-        read_source: Callable[[], LoopSource],
+        self, iterable: Any, begun: Iterator[Any] | None, progress: Progress, start: int | None
     ) -> Generator[tuple[int, Any]]:
         """Yield this process's items of a pass, each after its position; afterwards, the workers are one script.
 
@@ -365,17 +358,14 @@ class Work:
         self._begun += 1
         number = self._begun
         self._pauses.begin_pass()
-        if self.passes is not None:
-            self.passes.draws.end()
         is_counting = find_first_count(iterable) is not None
         if self._own is not None:
             is_counting = self._own.counts_steps(iterable)
         data = iterable
         if self._own is None and not (is_counting or is_sequence(iterable) or has_indices(iterable)):
             data = Begun(iterable, begun)
-        source = read_source()
         is_first = not self._has_compared
-        passes = self.open_passes(data, source)
+        passes = self.open_passes(data)
         seed = None
         if passes is None or (self._own is None and is_split(iterable, self.processes.shards)):
             schedulers = self._objects.list_schedulers(self.script.optimizers) if is_first else []
@@ -385,7 +375,7 @@ class Work:
                 self._begin_script(passes, is_counting)
             # A loop over steps may draw its batches between the passes, too, and these must differ.
             seed = None if is_counting else Rand(passes.place.seed).fold("between", number).seed % (1 << 32)
-            items = self._run_by_clock(passes, data, progress, start, source)
+            items = self._run_by_clock(passes, data, progress, start)
         try:
             is_regular = yield from items
         except GeneratorExit:
@@ -400,8 +390,8 @@ class Work:
 
     def _expect_validation(self, is_counting: bool) -> None:
         """Leave common random numbers to a validation after a pass over steps; after other passes, all draws are."""
-        if self.passes is not None and is_counting:
-            self.passes.draws.expect_after_pass()
+        if self._pauses.draws is not None and is_counting:
+            self._pauses.draws.expect(-1)
 
     def end_late_steps(self) -> None:
         """Show the common model after steps that were no part of a pass, such as those of batches loaded ahead."""
@@ -409,13 +399,14 @@ class Work:
             self._pauses.leave_pass(None)
 
     def _begin_script(self, passes: Passes, is_counting: bool) -> None:
-        """Begin what only a script's own loop needs; a framework knows its schedulers and averaged models."""
-        passes.calls.start_recording(Recorder(self.script.clock, self.script.optimizers, self._stack))
+        """Begin what only a script's own loop needs; a framework knows when it validates."""
+        script = self.script
+        repeats = passes.divider.repeats
+        self._pauses.draws = ValidationDraws(script.clock, script.between_passes, passes.place.seed, repeats.device)
+        repeats.outputs.after_call = self._pauses.draws.note_call
         if is_counting:
-            self.script.same_batch_remedy = _OWN_BATCHES
-            shuffle_again(value for each in list_consumers(sys._getframe()) for _, value in list_variables(each))
-        if is_counting:
-            passes.divider.shape.has_same_batches = lambda: self.script.first_batch.are_equal
+            script.same_batch_remedy = _OWN_BATCHES
+            shuffle_again(value for _, value in list_variables())
         if self._knows_torchrun:
             self.ask_about_division("the script has its own process group")
 
@@ -453,15 +444,20 @@ class Work:
         if self.compared > 1 and self.compared * steps in calls:
             self.processes.warn(_MERGED_STEPS.format(processes=self.compared))
 
-    def _run_by_clock(
-        self, passes: Passes, data: Any, progress: Progress, start: int | None, source: LoopSource
-    ) -> Any:
+    def _run_by_clock(self, passes: Passes, data: Any, progress: Progress, start: int | None) -> Any:
         """Yield this process's items, and return whether no process can have made more steps."""
-        watch = self._look_at_script(passes, has_counts=start is not None)
         items = progress.resume(partial(self._deal_to_script, passes, data, progress.has_iterator))
         follows_iterator = self._has_read_iterator
         self._has_read_iterator = isinstance(data, Begun) and isinstance(data.iterable, Iterator)
-        yield from passes.run(items, start, source, watch=watch)
+        with closing(passes.run(items, start)) as iterations:
+            for pair in iterations:
+                self._pauses.begin_iteration(pair[0])
+                try:
+                    yield pair
+                finally:
+                    if self._is_open:
+                        self._pauses.end_iteration()
+                del pair
         if follows_iterator and self._has_read_iterator and items.length == 0:
             passes.warn(_USED_UP)
         self.script.clock.cursor = []
@@ -496,22 +492,3 @@ class Work:
 
     def _save_cursor(self, cursor: list[int]) -> None:
         self.script.clock.cursor = cursor
-
-    def _look_at_script(self, passes: Passes, has_counts: bool) -> BodyWatch | None:
-        """Follow the schedulers and bars among the script's variables, and return the watch of its `for` statement."""
-        frames = list_consumers(sys._getframe())
-        if not frames:
-            return None
-        values = [value for each in frames for _, value in list_variables(each)]
-        # A bar around the pass counts its items, and `show_progress` shrinks its total.
-        around = {id(read_names(each).get("self")) for each in frames[:-1]}
-        passes.bars.follow(each for each in values if is_bar(each) and id(each) not in around)
-        passes.divider.shape.counters = find_counters([self._objects.accelerator, *values])
-        if not self._objects.has_schedulers:
-            found = (each for each in values if is_scheduler(each, self.script.optimizers))
-            passes.calls.add(each for each in found if not self._is_stretched(each))
-        passes.draws.loop = find_loop(frames[-1])
-        place = (frames[-1].f_code, frames[-1].f_lineno)
-        if place not in self._watches:
-            self._watches[place] = BodyWatch(self.script, self.weight, passes.calls, has_counts, self.has_own_data)
-        return self._watches[place]

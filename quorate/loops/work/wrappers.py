@@ -8,7 +8,6 @@ import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from math import ceil
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -22,8 +21,7 @@ from quorate.core.torch_internals import (
     redirect_loading,
     restart_loading,
 )
-from quorate.loops.script.clock import Clock
-from quorate.loops.source import search
+from quorate.loops.script import search
 from quorate.loops.work.loaders import keeps_position
 from quorate.loops.work.progress import ByIterator, Progress, advance
 
@@ -56,13 +54,11 @@ class Unwrapped:
     def follow(self, items: Iterator[tuple[int, Any]]) -> Generator[Any]:
         """Yield what the wrappers would make of a pass's items, and leave them where one machine would."""
         reached = 0
-        furthest = 0  # a step that could not be divided after all goes back to the items that it has skipped
         try:
             for position, item in items:
+                if self.index is not None:
+                    advance(self.index, position + 1 - reached)
                 reached = position + 1
-                if self.index is not None and reached > furthest:
-                    advance(self.index, reached - furthest)
-                    furthest = reached
                 yield item if self.start is None else (self.start + position, item)
         except GeneratorExit:
             if self.start is not None:
@@ -225,21 +221,15 @@ def wrap_loader_within(generator: Any, wrap: Callable[[DataLoader[Any]], Any]) -
     return True
 
 
-def show_progress(
-    items: Iterator[tuple[int, Any]], inner: Sequence[Any], outer: Sequence[Any], clock: Clock
-) -> Generator[tuple[int, Any]]:
-    """Move the bars within a pass to its position. Those around it count for themselves, so their total shrinks."""
-    totals = [getattr(each, "total", None) for each in outer]
+def show_progress(items: Iterator[tuple[int, Any]], bars: Sequence[Any]) -> Generator[tuple[int, Any]]:
+    """Move the bars within a pass to its position."""
     shown = 0
     try:
-        for count, (position, item) in enumerate(items, 1):
-            for bar, total in zip(outer, totals, strict=True):
-                if total:
-                    bar.total = count + ceil((total - position - 1) / clock.gain)
+        for position, item in items:
             yield position, item
-            for bar in inner:
+            for bar in bars:
                 bar.update(position + 1 - shown)
             shown = position + 1
     finally:
-        for bar in inner:
+        for bar in bars:
             bar.close()

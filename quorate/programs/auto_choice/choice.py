@@ -342,7 +342,7 @@ class Chooser(Policy):
         """Return the best way to make one machine's steps together; None if the steps are not divided."""
         training = self.training
         script = training.script
-        if script is None or not workers.pieces.can_average(workers.all_processes):
+        if script is None or workers.pieces.total == 1:
             return None
         if not (script.data.decides_division or script.data.division.is_exact):
             return None

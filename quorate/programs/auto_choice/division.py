@@ -24,6 +24,6 @@ async def agree_on_pieces(node: Node, training: Training) -> Pieces | None:
     shapes = {tuple(row[1:-1]) for row in rows}
     if len(shapes) > 1:
         return Pieces()
-    total, fewest, most, joined, micro_batches = shapes.pop()
+    total, most, joined, micro_batches = shapes.pop()
     fixed_share = median_low(row[-1] for row in rows)
-    return Pieces(int(total), int(fewest), int(most), joined, int(micro_batches), fixed_share)
+    return Pieces(int(total), int(most), joined, int(micro_batches), fixed_share)

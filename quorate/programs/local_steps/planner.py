@@ -124,7 +124,6 @@ class Workers(NamedTuple):
     def exact_seconds(self) -> float:
         """The time in which they compute one machine's batch together."""
         share = ceil(self.pieces.total / self.all_processes) / self.pieces.total
-        share = max(share, self.pieces.fewest / self.pieces.total)
         return self.whole_seconds * (self.pieces.fixed_share + (1 - self.pieces.fixed_share) * share)
 
 

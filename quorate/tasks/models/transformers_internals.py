@@ -24,6 +24,7 @@ LOAD_BEST_MODEL = "_load_best_model"
 LOAD_OPTIMIZER = "_load_optimizer_and_scheduler"
 LOAD_TRAINING_STATE = "_init_training_state"
 RUN_EPOCH = "_run_epoch"
+COUNT_TOKENS = "_track_num_input_tokens"
 
 
 def _read(owner: Any, name: str) -> Any:

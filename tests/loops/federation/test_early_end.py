@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate.core.errors import QuorateWarning
-from quorate.loops.source import search
+from quorate.loops.script import search
 from quorate.programs.rounds.messages import PARAMETERS
 
 MASKED = {"secure_aggregation": True, "workers": 3}

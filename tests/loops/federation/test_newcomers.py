@@ -19,9 +19,9 @@ from quorate.core.prng import Rand
 from quorate.loops.federation.wire import Rejected
 from quorate.loops.federation.worker import draws
 from quorate.loops.federation.worker.preemption import Preemption
+from quorate.loops.script import search
 from quorate.loops.script.script_objects import ScriptObjects
 from quorate.loops.script.seeds import list_seeds
-from quorate.loops.source import search
 from quorate.programs.rounds.member import Member
 from quorate.programs.rounds.messages import Cursor, Hello
 from quorate.programs.rounds.shares import Shares

@@ -23,7 +23,7 @@ from quorate.loops.federation.server.parties import make_server
 from quorate.loops.federation.setup import to_worker
 from quorate.loops.federation.worker import connection, draws, transport
 from quorate.loops.log import RECEIVERS
-from quorate.loops.source import search
+from quorate.loops.script import search
 from quorate.privacy.secure_aggregation.common.vaults import identity
 from quorate.programs.rounds.messages import Arrival, Packet, Question, Reply, State, Upload, Welcome
 

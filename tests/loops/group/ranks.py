@@ -22,7 +22,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.loops.group import replicated_model
 from quorate.loops.group.training_loop import DistributedLoop
 from quorate.loops.node.replicas import Replicas
-from quorate.loops.source import search
+from quorate.loops.script import search
 from quorate.loops.step import watched
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd

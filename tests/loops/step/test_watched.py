@@ -9,7 +9,7 @@ from torch.utils.data import ChainDataset, DataLoader, DistributedSampler
 
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
-from quorate.loops.source import search
+from quorate.loops.script import search
 from quorate.loops.step import watched
 from quorate.loops.step.watched import WatchedScript
 from quorate.training.optimizer_trial import Behaviour, Compensation

@@ -118,7 +118,7 @@ with distribute(model, optimizer):
     for epoch in range(EPOCHS):
         for index, batch in split({header}):
             {indent(micro, " " * 12)}
-            seen += quorate.iteration_weight()
+            seen += 1
             if {condition}:
                 {scaling}
                 {"scaler.unscale_(optimizer)" if self.clips == "the step" else ""}
@@ -126,7 +126,7 @@ with distribute(model, optimizer):
                 run.step(scaler)
                 {"" if self.zeroes_first else "optimizer.zero_grad()"}
                 {"" if self.schedules_each_batch else "scheduler.step()"}
-                steps += quorate.iteration_weight()
+                steps += 1
                 run.rates[steps] = optimizer.param_groups[0]["lr"]
             {"scheduler.step()" if self.schedules_each_batch else ""}
             if index % {self.period} == {self.period - 1}:
@@ -143,7 +143,7 @@ class Run:
         self.model = nn.Linear(8, 4, dtype=torch.float64)
         settings = {"momentum": 0.9} if optimizer == "SGD" else {}
         self.optimizer = getattr(torch.optim, optimizer)(self.model.parameters(), 0.01, **settings)
-        self._pause = pause
+        self.model.register_forward_hook(lambda *_: pause() and None)
         self._tokens = []
         self._is_taken = False
         self.batches = []
@@ -155,15 +155,15 @@ class Run:
         return not (index + 1) % count
 
     def loss(self, rows, reduction):
-        self._pause()
         if self._is_taken:
             self._tokens.clear()
             self._is_taken = False
         self._tokens.append(int((TARGETS[rows] >= 0).sum()))
-        self.batches.append(rows.tolist())
-        return functional.cross_entropy(
+        loss = functional.cross_entropy(
             self.model(INPUTS[rows]).flatten(0, 1), TARGETS[rows].flatten(), reduction=reduction
         )
+        loss.register_hook(lambda _: self.batches.append(rows.tolist()))  # which a repeat does not call
+        return loss
 
     def take_tokens(self):
         self._is_taken = True

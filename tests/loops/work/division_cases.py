@@ -74,8 +74,8 @@ def case_averaged_gradients_give_one_machines_weights_and_rates(folder):
             plain = run_script(habits)
             run = run_script(habits, partial(EXACT, bits=32 if seed % 2 else None))
             require_one_machines_model(plain, run)
-            own = max(ceil(habits.count / dist.get_world_size()), 1 + habits.zeroes_first)
-            if habits.loss == "mean":  # a script that scales its gradients keeps some steps whole
+            own = ceil(habits.count / dist.get_world_size())
+            if habits.loss == "mean" and habits.clips != "each batch":  # the others keep some steps whole
                 assert len(run.batches) <= len(plain.batches) * own / habits.count + 3 * habits.count + 12
 
 
@@ -177,39 +177,21 @@ def case_a_setting_forbids_the_division(folder):
         assert sorted({later - earlier for earlier, later in pairwise(steps[4:])}) == [own], settings
 
 
-def case_what_is_no_plain_sum_stays_whole_and_is_named(folder):
+def case_what_is_no_plain_sum_gives_one_machines_model(folder):
     join()
     backward = "run.loss(batch, 'mean').backward()"
-    cases = {
-        "counts them by itself": write_loop(backward, "len(run.batches) % 4 == 0"),
-        "don't all compute the same loss": write_loop(
-            "(run.loss(batch, 'mean') + model.bias.sum() if index % 4 == 3 else run.loss(batch, 'mean')).backward()"
-        ),
-        "set to zero between them": write_loop(f"optimizer.zero_grad(); {backward}"),
-        "scaled between them": write_loop(f"{backward}; model.bias.grad.mul_(0.5)"),
-    }
-    for reason, text in cases.items():
-        with name_case(reason):
-            warnings.simplefilter("ignore")
+    penalty = "(run.loss(batch, 'mean') + model.bias.sum() * (index % 4 == 3)).backward()"
+    for text, reason in [
+        (write_loop(f"{backward}; run.events.append(0)", "len(run.events) % 4 == 0"), ""),
+        (write_loop(penalty), ""),
+        (write_loop(f"optimizer.zero_grad(); {backward}"), ""),
+        (write_loop(f"{backward}; model.bias.grad.mul_(0.5)"), "reads or changes its gradients"),
+    ]:
+        with name_case(text):
             run, log = run_with_log(text, partial(EXACT, max_gain=1))
+            require_one_machines_model(run_text(text), run)
             assert reason in log, log
-            assert len(run.batches) == 96
-
-
-def case_a_sum_over_one_steps_micro_batches_is_named(folder):
-    join()
-    inner = "losses = []\n" + " " * 12 + "for each in split_step(batch.split(2)):\n" + " " * 16
-    inner += "loss = run.loss(each, 'mean'); loss.backward(); losses.append(loss.item())\n" + " " * 12 + "sum(losses)"
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        run_text(write_loop(inner, "True", size=8), EXACT)
-    assert any("losses.append" in str(each.message) for each in caught) == (dist.get_rank() == 0)
-    text = write_loop("loss = run.loss(batch, 'mean'); loss.backward(); total += loss.item() / 4")
-    text = "total = 0.0" + text + " " * 16 + "total = 0.0\n"
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        run_text(text, EXACT)
-    assert any("sums over the micro-batches of a step" in str(each.message) for each in caught) == (
-        dist.get_rank() == 0
-    )
+            assert (len(run.batches) == 96) == bool(reason)
 
 
 def case_a_loop_that_is_left_after_each_step_gets_different_batches(folder):
@@ -230,7 +212,7 @@ def case_steps_of_varying_length_clip_the_average(folder):
     with name_case("varying"):
         warnings.simplefilter("ignore")
         norms = gather(run_text(text, quorate.distributed).events)
-    assert norms[0] == norms[1]
+    assert norms[0] == norms[1], norms
 
 
 def case_an_inner_loop_is_told_of_split_step(folder):

@@ -141,14 +141,14 @@ with distribute(model, optimizer):
         total = 0
         {header}:
             {"batch = IDS[batch : batch + BATCH]" if self.loader == "offsets" else ""}
-            run.iterations += len([batch])
+            run.iterations += 1
             {"if 41 in batch: run.seen += batch.tolist(); continue" if self.skips else ""}
             run.backward(batch)
-            total += len(batch) * quorate.iteration_weight()
+            total += len(batch)
             {"micro = index + 1" if self.has_index else "micro += 1"}
             if micro % {self.accumulation} == 0:
                 run.step()
-                done += quorate.iteration_weight()
+                done += 1
                 {schedule}
                 {"average.update_parameters(model)" if self.averages else ""}
                 run.rates[done] = optimizer.param_groups[0]["lr"]
@@ -172,6 +172,7 @@ class Run:
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
         self._noise = torch.Generator().manual_seed(rank)
         self._pause = pause
+        self._computed = []
         self.iterations = 0
         self.seen = []
         self.rates = {}
@@ -180,11 +181,15 @@ class Run:
         self.validations = []
 
     def backward(self, batch):
-        self.seen.extend(batch.tolist())
-        self.model(torch.randn(64, generator=self._noise)).backward()
+        loss = self.model(torch.randn(64, generator=self._noise))
+        loss.register_hook(lambda _: self._computed.append(batch))  # which a repeat does not call
+        loss.backward()
 
     def step(self):
-        self._pause()
+        if self._computed:
+            self._pause()
+        self.seen += [each for batch in self._computed for each in batch.tolist()]
+        self._computed.clear()
         self.optimizer.step()
         self.optimizer.zero_grad()
 
@@ -221,7 +226,7 @@ def require_one_machines_results(habits, runs, gain, is_group, follows_speeds=Fa
     counts = Counter(each for run in runs for each in run.seen)
     assert max(counts) < SAMPLES
     if gain > 1 and not habits.skips:
-        assert first.iterations < 0.85 * epochs * BATCHES
+        assert len(first.seen) < 0.85 * epochs * SAMPLES
     if not is_group:
         return
     assert all(each.weights == first.weights for each in runs)

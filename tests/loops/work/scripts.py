@@ -30,23 +30,29 @@ class Noise:
         self._generator = torch.Generator().manual_seed(rank)
         self._pause = pause
         self.events = []
-        self._steps = []  # `split_work` would warn that a counter misses the skipped steps
-
-    @property
-    def made(self):
-        return len(self._steps)
+        self.made = 0
 
     def backward(self, drift=0.0):
+        """Return whether the gradient was computed, as it is not in a repeat."""
+        state = self._generator.get_state()
         noise = torch.randn(512, generator=self._generator) + drift
-        (self.model[0] @ noise + 0 * self.model[1]).backward()
+        loss = self.model[0] @ noise + 0 * self.model[1]
+        computed = []
+        loss.register_hook(computed.append)
+        loss.backward()
+        if not computed:
+            self._generator.set_state(state)
+        return bool(computed)
 
     def step(self, drift=0.0):
-        self._pause()
-        self.backward(drift)
+        is_computed = self.backward(drift)
+        if is_computed:
+            self._pause()
         self.optimizer.step()
         self.optimizer.zero_grad()
         self.scheduler.step()
-        self._steps.append(drift)
+        self.made += is_computed
+        return is_computed
 
     def note(self, *event):
         self.events.append((*event, self.scheduler.last_epoch))
@@ -97,8 +103,8 @@ def accumulate_in_epochs(rank=0, distribute=plainly, pause=lambda: None):
         for epoch in range(2):
             bar = tqdm(loader, file=io.StringIO())
             for index, batch in quorate.split_work(enumerate(bar, 1)):
-                seen += batch.tolist()
-                run.backward()
+                if run.backward():
+                    seen += batch.tolist()
                 if index % 2 == 0 or index == len(loader):
                     run.step()
                 if (epoch * len(loader) + index) % 25 == 0:
@@ -120,8 +126,8 @@ def read_a_stream(rank=0, distribute=plainly, pause=lambda: None):
     with distribute(run.model, run.optimizer, scheduler=run.scheduler):
         for _ in range(2):
             for batch in quorate.split_work(DataLoader(Stream())):
-                seen += batch.tolist()
-                run.step()
+                if run.step():
+                    seen += batch.tolist()
             run.note("epoch")
     return run.report(seen=seen)
 

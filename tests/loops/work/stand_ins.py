@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import linecache
 import threading
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from textwrap import dedent
 from types import SimpleNamespace
 from unittest import mock
@@ -15,8 +15,11 @@ import torch
 from quorate.loops.parties.party import Party
 from quorate.loops.script.between_passes import BetweenPasses
 from quorate.loops.script.clock import Clock, Place, Share
+from quorate.loops.script.facts import ScriptFacts
 from quorate.loops.script.own_model_uses import OwnModelUses
 from quorate.loops.step.gradients import Gradients
+from quorate.loops.step.hooks import StepHooks
+from quorate.loops.step.repeated_steps import RepeatedSteps
 from quorate.loops.step.transport import InStep, PassEnds, Processes, Transport
 from quorate.loops.work.work import Work
 from quorate.training.division import Division
@@ -42,6 +45,13 @@ class Link(Transport, Processes, PassEnds):
         self.lines = []
         self.sent = []
         self.uneven = 0
+        self.ends = []
+
+    def end_pass(self, is_regular):
+        self.ends.append(is_regular)
+
+    def leave_pass(self):
+        self.ends.append("left")
 
     def gather_replicas(self, value):
         return self.gather(value)
@@ -49,6 +59,9 @@ class Link(Transport, Processes, PassEnds):
     def gather(self, value):
         self.sent.append(value)
         return [value]
+
+    def count_collectives(self):
+        return 0
 
     def expect_uneven_steps(self):
         self.uneven += 1
@@ -90,7 +103,7 @@ class SlowLink(Link, InStep):
 
 
 class Worker:
-    """Stands for a `Loop`, its `Step` and its `Pauses`.
+    """Stands for a `Loop` and its `Step`.
 
     Each step is worth `gain` steps, and takes 2 seconds, and 1 more for the exchange.
     """
@@ -104,34 +117,47 @@ class Worker:
         self.optimizer = optimizer or torch.optim.SGD([torch.zeros(1)], lr=1.0)
         self.model = model or torch.nn.Linear(1, 1)
         self.script = self._script = SimpleNamespace(clock=self.clock, optimizers=[self.optimizer], model=self.model)
-        self._script.has_own_model = self._script.note_condition = bool
+        self._script.has_own_model = bool
+        self._script.given = self._script.facts = ScriptFacts()
+        self._script.repeated_steps = RepeatedSteps([[self.optimizer]])
         self._script.between_passes = BetweenPasses()
         self._script.uses = OwnModelUses(bool, self.link.warn)
-        self._script.has_same_data = False
+        self._script.has_same_data = self._script.may_differ = self._script.is_in_iteration = False
+        self._script.mark_weights = lambda: None
         self._script.division = Division()
-        self._script.first_batch = SimpleNamespace(are_equal=False)
         self.gradients = Gradients(self.model, [self.optimizer], self.link.party, lambda *_: None, ())
         self.gradients.watch_reads = lambda: None
         self.is_adapted = False
-        self.ends = []
+        self.ends = self.link.ends
 
     def begin_clock(self):
         self.clock.is_used = True
         return self.link.place
 
-    def begin_pass(self):
+    def end_open_step(self):
         pass
-
-    def end_pass(self, is_regular, seed):
-        self.ends.append(is_regular)
-
-    def leave_pass(self, seed):
-        self.ends.append("left")
 
     def _adapt_to_framework(self):
         self.is_adapted = True
 
+    @property
+    def is_repeating(self):
+        return self.script.repeated_steps.is_open
+
+    def _run_step(self, closure):
+        if self.is_repeating:
+            yield from self.script.repeated_steps.run_step(0, closure)
+            return
+        self.gradients.reads[0].unmark()
+        self.gradients.after_exchange(0)
+        yield None
+        yield None
+        self.step()
+
     def step(self, *_):
+        if self.is_repeating:  # a test's loop may call this in place of the optimizer's method
+            self.optimizer.step()
+            return
         self.clock.set_gain(0, self.gain)
         self.clock.count_step()
         self.link.own_seconds += 2
@@ -143,9 +169,10 @@ class Worker:
         objects = SimpleNamespace(
             list_schedulers=lambda _: schedulers, has_schedulers=bool(schedulers), accelerator=None
         )
-        with mock.patch("quorate.loops.work.work.Pauses", lambda step: step):
-            work = Work(self, self, objects, steps, knows_torchrun)
-        with work.open(), self.optimizer.register_step_post_hook(self.step):
+        work = Work(self, self, objects, steps, knows_torchrun)
+        with work.open(), ExitStack() as stack:
+            stack.callback(self.script.between_passes.close)
+            StepHooks(self.optimizer, self._run_step, stack)
             yield work
 
 
@@ -187,10 +214,10 @@ def place_in_federation(cursor, workers=3, number=7, clock=None):
     return Place(number, workers, seed=0, is_fixed=False, share=Share(cursor, workers, 0, 1, clock or Clock()))
 
 
-def run_script(text, names, source=None):
-    """Run a text as the file `script.py`, of which `source` may be another version."""
+def run_script(text, names):
+    """Run a text as the file `script.py`."""
     text = dedent(text).strip()
-    lines = (text if source is None else source).splitlines(keepends=True)
+    lines = text.splitlines(keepends=True)
     with mock.patch.dict(linecache.cache, {"script.py": (len(text), None, lines, "script.py")}):
         exec(compile(text, "script.py", "exec"), names)
     return names

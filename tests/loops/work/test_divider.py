@@ -27,6 +27,18 @@ def test_in_a_process_group(tmp_path, ranks, first):
     require_cases_pass("division_cases", tmp_path, package="loops.work", ranks=ranks, SEEDS=seeds)
 
 
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("ranks", "seeds"),
+    [
+        (2, "0 1000" if os.environ.get("QUORATE_ALL_CASES") else "0 24"),
+        pytest.param(3, "1000 1040", marks=pytest.mark.slow),
+    ],
+)
+def test_scripts_that_are_written_from_parts(tmp_path, ranks, seeds):
+    require_cases_pass("written_cases", tmp_path, package="loops.work", ranks=ranks, SEEDS=seeds)
+
+
 def run_workers(habits, workers, **settings):
     def script(rank, distribute, pause):
         return run_script(habits, partial(distribute, **settings), pause)
@@ -43,7 +55,6 @@ def test_a_federation_that_averages_gradients_gets_one_machines_model(seed):
         require_one_machines_model(plain, run, tolerance=1e-6)
 
 
-@pytest.mark.filterwarnings("ignore:.*is skipped at times")
 @pytest.mark.parametrize("cadence", ["index", "inner loop"])
 def test_a_server_divides_the_steps_of_auto(cadence):
     habits = Habits(cadence, count=4, length=96, optimizer="AdamW")

@@ -86,7 +86,6 @@ def use_nested(optimizer):
 def list_rates(use, split, is_given):
     worker = Worker(gain=3.5)
     schedulers, advance = use(worker.optimizer)
-    first, last = schedulers[0], schedulers[-1]  # noqa: F841 - the search looks at the loop's variables
     rates = {}
     with worker.open(schedulers if is_given else ()):
         for step in split(range(70)):
@@ -94,18 +93,14 @@ def list_rates(use, split, is_given):
             worker.optimizer.step()
             advance()
     assert worker.link.warnings == []
+    assert worker.clock.made < 30 or split is iter
     return rates
 
 
 @pytest.mark.parametrize("is_given", [True, False])
 @pytest.mark.parametrize("use", [use_own_class, use_context, use_nested])
 def test_the_rate_at_each_count_is_one_machines(use, is_given):
-    methods = dict(vars(Decay)), dict(vars(AveragedModel))
-    plain = list_rates(use, iter, is_given)
-    rates = list_rates(use, quorate.split_work, is_given)
-    assert len(rates) < 30
-    assert rates == pytest.approx({step: plain[step] for step in rates})
-    assert (dict(vars(Decay)), dict(vars(AveragedModel))) == methods
+    assert list_rates(use, quorate.split_work, is_given) == list_rates(use, iter, is_given)
 
 
 def test_a_scheduler_that_is_made_for_each_pass_is_followed():
@@ -119,21 +114,19 @@ def test_a_scheduler_that_is_made_for_each_pass_is_followed():
             assert scheduler.last_epoch == 30
 
 
-def test_a_scheduler_that_makes_the_step_is_never_called_but_warned_of():
+def test_a_scheduler_that_makes_the_step_gets_the_calls_of_one_machine():
     class Noam(Decay):
         def step(self):
-            self.optimizer.param_groups[0]["lr"] /= 2
+            super().step()
             self.optimizer.step()
 
     worker = Worker(gain=2)
     scheduler = Noam(worker.optimizer)
-    made = 0
     with worker.open():
         for _ in quorate.split_work(range(60)):
             scheduler.step()
-            made = len([*range(made), None])
-    assert made == worker.clock.made
-    assert any(each.startswith("a `Noam` changes the learning rate") for each in worker.link.warnings)
+    assert (scheduler.calls, worker.clock.made) == (60, 31)
+    assert worker.link.warnings == []
 
 
 def test_repeated_calls_do_not_renew_the_scripts_own_warnings():
@@ -216,6 +209,6 @@ def test_a_bar_around_the_pass_is_not_moved_twice():
     worker = Worker()
     with worker.open():
         bar = tqdm(quorate.split_work(range(30)), file=io.StringIO(), mininterval=0, miniters=1)
-        for _ in bar:
-            assert bar.n == worker.clock.made
+        for index in bar:
+            assert bar.n == index
             worker.step()

@@ -14,7 +14,6 @@ import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.loops.script.clock import Place
 from quorate.loops.work.items import Items
-from quorate.loops.work.stops import INDEX, LoopSource, Stop
 from quorate.loops.work.work import UNSPLIT
 from tests.integrations.launch import in_tiers, require_cases_pass
 from tests.loops import habits
@@ -107,16 +106,15 @@ class tqdm:
         self.is_closed = True
 
 
-def train(worker, items, condition="False", source=None):
-    """Return the items of a loop that makes a step for each, and ends early on a condition."""
+def train(worker, items, is_last=lambda item: False):
+    """Return the items that a loop computes, which makes a step for each, and may end early."""
     seen = []
-    script = f"""
-        for item in items:
-            worker.step()
+    for item in items:
+        if not worker.is_repeating:
             seen.append(item)
-            if {condition}: break
-    """
-    run_script(script, {"worker": worker, "items": items, "seen": seen}, source)
+        worker.step()
+        if is_last(item):
+            break
     return seen
 
 
@@ -124,7 +122,7 @@ def train(worker, items, condition="False", source=None):
     ("make", "expected"),
     [
         (lambda: range(3, 17), [3, 4, 11, 15, 16]),
-        (lambda: itertools.count(3), [3, 4, 11, 15, 16]),
+        (lambda: itertools.count(3), [3, 4, 11, 15]),
         (lambda: range(8, 80, 2), [8, 10, 12, 14, 16]),
         (lambda: itertools.count(0, 2), [0, 8, 16]),
     ],
@@ -132,7 +130,7 @@ def train(worker, items, condition="False", source=None):
 def test_consecutive_numbers_are_steps_and_others_are_dealt_out(make, expected):
     worker = Worker()
     with worker.open():
-        assert train(worker, quorate.split_work(make()), "item >= 16") == expected
+        assert train(worker, quorate.split_work(make()), lambda item: item >= 16) == expected
 
 
 @pytest.mark.integration
@@ -175,41 +173,20 @@ def test_a_worker_that_joins_a_finished_run_claims_no_time_and_no_speed_up():
     assert worker.link.lines == []
 
 
-def test_counts_around_multiples_of_50_and_the_end_of_the_run_are_never_skipped():
-    worker = Worker(gain=100)
-    with worker.open(steps=70):
-        assert train(worker, quorate.split_work(range(10, 120))) == [10, 11, 49, 50, 79, 99, 100, 119]
-        counted = train(worker, quorate.split_work(enumerate(range(20), 40)))
-    assert counted == [(40, 0), (49, 9), (50, 10), (59, 19)]
-
-
-def test_a_loop_without_counts_needs_neither_its_source_nor_multiples_of_50():
-    worker = Worker(gain=100)
-    worker.link.place = Place(0, 100, seed=0)
-    with worker.open():
-        assert len(train(worker, quorate.split_work([0] * 120), source="")) == 3
-    assert worker.link.lines == []
-
-
-def test_an_unknown_source_is_mentioned_once():
+def test_a_loop_that_calls_next_gets_every_count():
     worker = Worker()
+    counts = []
     with worker.open():
-        for _ in range(2):
-            train(worker, quorate.split_work(range(5)), source="")
-    (line,) = worker.link.lines
-    assert "script.py:1 is unknown" in line
+        items = iter(quorate.split_work(range(1, 30)))
+        while count := next(items, None):
+            worker.step()
+            counts.append(count)
+    assert counts == list(range(1, 30))
+    assert worker.clock.made < 10
     assert worker.link.warnings == []
 
 
-def test_a_loop_that_calls_next_is_warned_of_its_own_count():
-    worker = Worker()
-    with worker.open():
-        names = {"worker": worker, "items": iter(quorate.split_work(range(1, 5)))}
-        run_script("while next(items, None): worker.step()", names)
-    assert "by a call at script.py:1" in worker.link.warnings[0]
-
-
-def test_an_inner_bar_counts_the_skipped_items_and_an_outer_bar_shrinks():
+def test_bars_within_and_around_a_pass_count_all_items():
     class NotebookBar(tqdm):
         pass
 
@@ -217,12 +194,10 @@ def test_an_inner_bar_counts_the_skipped_items_and_an_outer_bar_shrinks():
     inner = NotebookBar(range(17))
     with worker.open():
         outer = tqdm(quorate.split_work(inner), total=17)
-        endless = tqdm(outer)
-        assert train(worker, endless, "item == 6 and False") == [0, 1, 6, 12, 16]
-    assert inner.updates == [1, 1, 5, 6, 4]
+        assert train(worker, outer) == [0, 1, 8, 12, 16]
+    assert sum(inner.updates) == 17
     assert inner.is_closed
-    assert outer.totals == [17, 2 + 4, 3 + 3, 4 + 1, 5]  # and a quarter of the 15, 10 and 4 that are left
-    assert endless.total is None
+    assert outer.totals == [17] * 17
 
 
 @pytest.mark.parametrize("sign", ["under_torchrun", "dist.is_initialized"])
@@ -242,14 +217,14 @@ def test_two_open_loops_are_refused():
         list(quorate.split_work(range(3)))
 
 
-def meet(own, other, own_stops=(), other_stops=()):
+def meet(own, other):
     """Return a worker that has compared its loop with that of another one."""
 
     def compare(rank, gather):
         worker = Worker()
         worker.link.gather = gather
         with worker.open() as work:
-            work.open_passes([own, other][rank], LoopSource(list([own_stops, other_stops][rank])))
+            work.open_passes([own, other][rank])
             worker.are_alike = work.are_alike
         return worker
 
@@ -291,12 +266,11 @@ def test_a_split_loader_is_used_as_it_is_before_or_after_a_whole_one():
         assert train(worker, quorate.split_work(SHARD)) == [1, 3, 5, 7]
 
 
-def test_loops_that_differ_in_length_or_stops_but_not_in_their_text_may_make_different_steps():
-    stop = Stop(INDEX, 0, 10, "here")
-    assert meet(range(8), range(8), [stop], [stop._replace(line="there")]).are_alike
-    for worker in (meet(range(8), range(9)), meet(range(8), range(8), [stop], [stop._replace(period=20)])):
-        assert worker.clock.is_used
-        assert not worker.are_alike
+def test_loops_that_differ_in_length_may_make_different_steps():
+    assert meet(range(8), range(8)).are_alike
+    worker = meet(range(8), range(9))
+    assert worker.clock.is_used
+    assert not worker.are_alike
 
 
 @pytest.mark.parametrize(
@@ -379,14 +353,6 @@ def test_the_conditions_of_a_loop_within_a_generator_are_met():
     assert worker.link.warnings == []
 
 
-def test_a_loop_in_a_file_that_was_edited_is_warned_of():
-    worker = Worker()
-    with worker.open():
-        train(worker, quorate.split_work(range(20)), source="for item in items:\n    if item % 3: other()")
-    (warning,) = worker.link.warnings
-    assert "whose file has changed" in warning
-
-
 def log_every(loader, trained):
     for batch in loader:
         yield batch
@@ -400,13 +366,12 @@ def test_a_generator_over_a_loader_runs_once_for_each_own_batch():
         for count, batch in quorate.split_work(enumerate(log_every(loader, trained), 5)):
             worker.step()
             trained.append((count, batch))
-            if count % 10 == 0: pass
     """
     with worker.open():
         trained = run_script(script, globals() | {"worker": worker, "loader": loader, "trained": []})["trained"]
     counts, batches = zip(*trained, strict=True)
-    assert {5, 10, 20, 30, 34} < set(counts)
-    assert batches[:3] == (100, 104, 108)
+    assert counts == tuple(range(5, 35))
+    assert list(dict.fromkeys(batches))[:3] == [100, 104, 108]
     assert worker.clock.time == 30 > 2 * worker.clock.made
     assert worker.link.warnings == []
 
@@ -495,7 +460,7 @@ def test_a_loader_with_a_state_resumes_where_it_was(saved_at):
         with worker.open():
             for count, item in quorate.split_work(enumerate(loader, worker.clock.time)):
                 worker.step()
-                seen.append(item)
+                seen += [item] * (not worker.is_repeating)
                 if count == saved_at - 1:
                     group = {}
                     worker.clock.save(group)

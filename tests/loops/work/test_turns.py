@@ -8,44 +8,51 @@ from collections import Counter
 import pytest
 
 from quorate.loops.script.clock import Place
-from quorate.loops.work.turns import divide_rows, plan_exact_rows, plan_exact_share, plan_own_batches
+from quorate.loops.work.turns import (
+    count_parts,
+    divide_rows,
+    find_exact_part,
+    pick_rows,
+    plan_turns,
+    plan_without_repeats,
+)
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_each_micro_batch_counts_once_in_the_mean_of_the_processes(seed):
-    draws = random.Random(seed)
-    size = draws.randint(1, 9)
-    first = draws.randrange(50)
-    step = range(first, first + draws.randint(1, 20))
-    required = set(draws.sample(step, draws.randint(0, min(2, len(step)))))
-    weights = Counter()
-    lengths = set()
-    for number in range(size):
-        turns = plan_exact_share(step, Place(number, size, 0), required)
-        positions = [each.position for each in turns]
-        assert positions == sorted(set(positions))
-        assert {*required, step[-1]} <= set(positions) <= set(step)
-        assert len({each.pick for each in turns}) == len(turns)
-        lengths.add(len(turns))
-        for each in turns:
-            weights[each.pick.position] += each.scale / size
-    assert +weights == dict.fromkeys(step, 1)
-    assert len(lengths) == 1
+@pytest.mark.parametrize("plan", [plan_turns, plan_without_repeats])
+def test_each_micro_batch_counts_once_in_the_mean_of_the_processes(plan):
+    for seed in range(40):
+        draws = random.Random(seed)
+        size = draws.randint(1, 9)
+        first = draws.randrange(50)
+        step = range(first, first + draws.randint(1, 20))
+        count = count_parts(len(step), size, are_equal=seed % 2)
+        weights = Counter()
+        positions = set()
+        for number in range(size):
+            part = find_exact_part(Place(number, size, 0), count)
+            turns = plan(step, part)
+            positions.add(tuple(each.position for each in turns))
+            for each in turns:
+                weights[each.source] += each.role.is_real * part.factor / size
+        assert weights == pytest.approx(dict.fromkeys(step, 1))
+        (common,) = positions
+        assert common == tuple(step if plan is plan_turns else step[-len(common) :])
 
 
-def test_own_batches_stand_for_the_whole_step():
-    turns = plan_own_batches(range(8, 16), 2, {9, 11})
-    assert [each.position for each in turns] == [9, 11, 15]
-    assert sum(each.scale for each in turns) == pytest.approx(8)
+def test_a_process_repeats_its_nearest_batch_and_computes_it_at_its_own_index():
+    turns = plan_turns(range(8, 15), find_exact_part(Place(1, 3, 0), 3))
+    assert [each.source for each in turns] == [9, 9, 9, 12, 12, 12, 12]
+    assert [each.position for each in turns if each.role.is_real] == [9, 12]
+    assert [each.position for each in turns if each.role.begins_span] == [8, 11]
 
 
 @pytest.mark.parametrize("rows", [1, 3, 10])
 def test_each_row_counts_once_in_the_mean_of_the_processes_means(rows):
     weights = Counter()
     for number in range(4):
-        turn = plan_exact_rows(5, rows, Place(number, 4, 0))
-        for row in turn.pick.rows:
-            weights[row] += turn.scale / len(turn.pick.rows) / 4
+        pick, factor = pick_rows(5, rows, Place(number, 4, 0))
+        for row in pick.rows:
+            weights[row] += factor / len(pick.rows) / 4
     assert weights == pytest.approx(dict.fromkeys(range(rows), 1 / rows))
 
 

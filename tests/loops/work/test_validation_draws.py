@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-import sys
+from contextlib import ExitStack
 from textwrap import dedent
 
 import pytest
@@ -62,9 +62,8 @@ SCRIPTS = {
             batch = draw()
             if index % 10 == 0:
                 evaluate()
-                offset = draw()
-                batch = offset + 1
                 validate()
+                batch = draw()
                 model.train()
     """,
     "an order at the start of each epoch": """
@@ -96,13 +95,30 @@ SCRIPTS = {
                     with torch.no_grad():
                         model(torch.ones(1))
                     validations.append(batch)
-                batch = draw()
-                validations.append(batch)
-            if index % 20 == 0:
-                validate()
             model.train()
             batch = draw()
             train_on(batch)
+    """,
+    "a draw in a function after the validation": """
+        state = {"batch": draw()}
+        def prepare():
+            state["batch"] = draw()
+        for index in split(range(30)):
+            if index % 10 == 0:
+                evaluate()
+            prepare()
+            model.train()
+            train_on(state["batch"])
+    """,
+    "sampling from the model": """
+        for index in split(range(30)):
+            if index % 10 == 0:
+                model.eval()
+                for _ in range(3):
+                    validations.append(draw())
+                    model(torch.ones(1))
+                model.train()
+            train_on(draw())
     """,
     "a branch that only sets the mode": """
         for epoch in range(3):
@@ -132,60 +148,17 @@ def run(text, rank):
 
     names = {"torch": torch, "random": random, "split": quorate.split_work, "model": worker.model, "step": step}
     names |= {"validations": [], "batches": []}
-    with worker.open():
+    with worker.open(), ExitStack() as stack:
+        worker.script.uses.watch(worker.model, [], stack)
         run_script(FUNCTIONS + dedent(text), names)
-        worker._script.between_passes.close()
-    assert sys.gettrace() is None
-    return names["validations"], names["batches"], [each for each in worker.link.warnings if "draws random" in each]
+    assert worker.link.warnings == []
+    return names["validations"], names["batches"]
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_validations_are_equal_and_all_training_batches_differ(name):
-    validations, batches, warnings = run(SCRIPTS[name], 0)
-    other_validations, other_batches, _ = run(SCRIPTS[name], 1)
+def test_validations_are_equal_and_training_batches_differ_once_a_validation_has_been_seen(name):
+    validations, batches = run(SCRIPTS[name], 0)
+    other_validations, other_batches = run(SCRIPTS[name], 1)
     assert validations
     assert validations == other_validations
-    assert all(own != other for own, other in zip(batches, other_batches, strict=True))
-    assert not warnings or name == "several validations before train()"
-
-
-HIDDEN_DRAW = """
-    state = {{"batch": draw()}}
-    def prepare():
-        state["batch"] = draw()
-    for index in split(range(30)):
-        if index % 10 == 0:
-            evaluate()
-            {first}
-            {second}
-        train_on(state["batch"])
-"""
-
-
-@pytest.mark.parametrize("last", ["model.train()", "pass"])
-def test_a_draw_in_a_function_after_the_validation_gets_a_warning_with_its_line(last):
-    text = HIDDEN_DRAW.format(first="prepare()", second=last)
-    line = (FUNCTIONS + dedent(text)).lstrip().splitlines().index("        prepare()") + 1
-    (warning,) = run(text, 0)[2]
-    assert warning.startswith(f"line {line} draws random numbers")
-
-
-def test_following_that_warning_ends_it_and_gives_different_batches():
-    text = HIDDEN_DRAW.format(first="model.train()", second="prepare()")
-    _, batches, warnings = run(text, 0)
-    assert not warnings
-    assert set(batches).isdisjoint(run(text, 1)[1])
-
-
-def test_sampling_from_the_model_gets_no_warning():
-    text = """
-        for index in split(range(30)):
-            if index % 10 == 0:
-                model.eval()
-                for _ in range(3):
-                    model(torch.ones(1))
-                    validations.append(draw())
-                model.train()
-            train_on(draw())
-    """
-    assert not run(text, 0)[2]
+    assert all(own != other for own, other in zip(batches[20:], other_batches[20:], strict=True))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import time
-import warnings
 from contextlib import contextmanager, redirect_stderr
 from functools import partial
 
@@ -52,7 +51,7 @@ def case_a_slow_worker_sits_out_steps_but_misses_no_event(folder):
     for script, slowness in zip(scripts.ALL, ([4, 1, 1], [1, 1, 4], [1, 4, 4]), strict=True):
         plain = script()
         with with_speeds(slowness) as (pause, read_output):
-            results = gather(script(join(), distribute, pause))
+            results = gather(script(join(), partial(distribute, divide=False), pause))
         assert "the other workers don't wait for rank" in read_output(), read_output()
         assert all(each.events == plain.events for each in results), (script, results, plain.events)
         assert results[slowness.index(4)].made < results[slowness.index(1)].made < plain.made, results
@@ -90,24 +89,14 @@ def case_the_scripts_own_collectives_meet_and_a_checkpoint_resumes(folder):
     assert read_output().count("don't wait for rank 2") == 2, read_output()
 
 
-def case_with_a_collective_in_each_step_or_an_own_counter_all_wait_and_are_told_why(folder):
+def case_with_a_collective_in_each_step_all_wait_and_are_told_why(folder):
     with with_speeds([1, 1, 3]) as (pause, read_output):
         run = Noise(join(), 30, pause)
         with distribute(run.model, run.optimizer):
             for _ in quorate.split_work(range(30)):
                 run.step()
                 dist.all_reduce(torch.ones(1))
-        count = 0
-        run = Noise(join(), 30, pause)
-        with warnings.catch_warnings(), distribute(run.model, run.optimizer):
-            warnings.filterwarnings("ignore", "`count [+]= 1`")
-            for _ in quorate.split_work(range(30)):
-                run.step()
-                count += 1
-                if count % 12 == 0:
-                    dist.barrier()
-    assert "slower rank 2, since the script makes a collective call in each step" in read_output()
-    assert "since `count += 1`" in read_output()
+    assert "since the script makes a collective call in each step" in read_output(), read_output()
     assert "don't wait" not in read_output()
 
 
@@ -133,8 +122,8 @@ def case_a_logger_that_reduces_by_its_own_counter_does_not_hang(folder):
             for _ in quorate.split_work(range(40)):
                 run.step()
                 logger.add()
-    assert "since `Logger.add` runs in each step" in read_output(), read_output()
-    assert gather(logger.values) == [logger.values] * 3
+    assert "don't wait for rank 2" in read_output(), read_output()
+    assert gather(len(logger.values)) == [40] * 3
 
 
 @pytest.mark.slow
@@ -220,4 +209,4 @@ def case_on_a_thin_link_adam_streams_to_the_minimum_of_the_mean_loss(folder):
 
 
 if __name__ == "__main__":
-    run_cases(globals(), ignored=f"{OWN_MODEL}|.*counts only this worker's")
+    run_cases(globals(), ignored=OWN_MODEL)

@@ -38,18 +38,19 @@ def require_work_of_one_machine(script, run, settings):
 
 def case_a_frameworks_resumed_epoch_repeats_no_batch(folder):
     run = Noise(join(), 100)
-    counters = SimpleNamespace(get_step=lambda: run.made, list_intervals=list, skip=lambda batches, steps: None)
+    counters = SimpleNamespace(get_step=lambda: run.made, get_last_step=int, skip=lambda batches, steps: None)
+    counters.counts_micro_batches = True
     counters.get_accumulation = lambda: 1
     loader = DataLoader(torch.arange(40), shuffle=True)
     seen = []
     with quorate.distributed(run.model, run.optimizer), ExitStack() as stack:
-        epochs = Epochs(counters, (), stack)
+        epochs = Epochs(counters, stack)
         assert epochs.can_split(loader)
         for first in (0, 20):
             epoch = epochs.begin(loader, first)
-            for _ in range(8):
-                seen.append(int(next(epoch)))
-                run.step()
+            while len(seen) < 8 + 8 * bool(first):
+                batch = int(next(epoch))
+                seen += [batch] * run.step()
             epochs.end()
     assert len(set().union(*gather(seen))) == 32
 
@@ -78,7 +79,8 @@ def case_a_latecomer_reaches_the_clock_and_the_speed_up_is_the_measured_one(fold
             world.start(work, number, at=time)
         (first, seconds), _, (late, _) = world.run()
     assert first.events == scripts.count_steps().events
-    assert late.events[-4:] == first.events[-4:]
+    assert late.events[-4:-2] == first.events[-4:-2]
+    assert late.events[-1] == first.events[-1]
     assert late.made < first.made - 20
     assert late.decayed == first.decayed
     speed_up = world.machines[0].lines[-1].rpartition("speed-up of ")[2].split()[0].rstrip(".")
@@ -223,8 +225,8 @@ def case_a_validation_on_random_batches_has_one_result_and_the_training_has_diff
             for step in quorate.split_work(range(20)):
                 if step % 8 == 0:
                     results += [validate(run), validate(run)]
-                batches.append(torch.rand(()).item())
-                run.step()
+                batch = torch.rand(()).item()
+                batches += [batch] * run.step()
             results.append(validate(run))
             batches.append(torch.rand(()).item())
         assert gather(results) == [results, results]
@@ -242,31 +244,21 @@ def listen(script, **settings):
     return gather(output.getvalue() + "\n".join(str(each.message) for each in caught))[0]
 
 
-def case_a_script_that_counts_for_itself_is_told_the_line(folder):
+def case_a_script_that_counts_for_itself_has_one_machines_counts_and_gets_no_warning(folder):
     def script(run):
         done = 0
-        total = 0
-        rows = list(range(40))
-        for index, row in enumerate(quorate.split_work(rows)):
+        for index, _ in enumerate(quorate.split_work(list(range(40)))):
             run.step()
             done += 1  # noqa: SIM113
-            total += row + 1
-            if done % 10 == 0 or index == 30:
-                run.note(total / len(rows))
+            if done % 10 == 0 or index * 32 % 1000 == 960:
+                run.note(done)
+        assert run.events == [(10, 10), (20, 20), (30, 30), (31, 31), (40, 40)]
+        assert run.made < 32
 
-    said = listen(script, scheduler=[])
-    for text in ("`done % 10 == 0", "move `enumerate` inside", "`total / len(rows)` at work_cases.py:"):
-        assert text in said, said
-
-
-def case_a_condition_that_can_not_be_followed_is_said(folder):
-    def script(run):
-        for step in quorate.split_work(range(30)):
-            run.step()
-            if step * 32 % 1000 == 0:
-                run.note(step)
-
-    assert "may miss counts" in listen(script)
+    with warnings.catch_warnings(action="error"):
+        run = Noise(join(), 100)
+        with quorate.distributed(run.model, run.optimizer):
+            script(run)
 
 
 def take_steps(items, run):

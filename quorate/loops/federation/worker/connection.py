@@ -12,6 +12,7 @@ from torch import Tensor
 
 from quorate.core.errors import RunError
 from quorate.core.log import print_event
+from quorate.core.torch_internals import count_collectives
 from quorate.engines.processes.coroutines import drive
 from quorate.loops.federation.member.invitation import Invitation
 from quorate.loops.federation.member.link import GrpcLink
@@ -215,6 +216,10 @@ class Connection:
     def gather_replicas(self, value: Any) -> list[Any]:
         """Do the same, unless each has its own shard."""
         return [value] if self.team.is_sharded else self.gather(value)
+
+    def count_collectives(self) -> int:
+        """Return 0 for a single process, and for shards, whose calls are part of a step."""
+        return (count_collectives() or 0) if self.team.size > 1 and not self.team.is_sharded else 0
 
     def get_step(self) -> int:
         """Return the run's step, as far as this worker knows."""

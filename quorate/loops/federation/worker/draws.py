@@ -8,10 +8,10 @@ from typing import Any
 from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from quorate.core.prng import Rand
+from quorate.loops.script import search
 from quorate.loops.script.generators import GENERATORS
 from quorate.loops.script.script_objects import _list_nested_samplers, find_length
 from quorate.loops.script.seeds import Seed, read_seed, write_seed
-from quorate.loops.source import search
 from quorate.programs.rounds.messages import compute_crc
 
 _SHUFFLING = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)

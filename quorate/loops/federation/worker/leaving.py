@@ -161,7 +161,7 @@ class Leaving:
         if self.script_end.cut_passes and not self._script.was_interrupted:
             run.warn(self.script_end.describe_cut_passes(run.made))
         if run.is_over and not self._script.was_interrupted:
-            self._script.uses.finish(all_save=False, steps=self._script.clock.get_length())
+            self._script.uses.finish(all_save=False, steps=self._script.clock.time)
         if run.parts.compute_frozen_checksum() != run.parts.setup.frozen:
             run.warn("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
 

@@ -8,8 +8,8 @@ the run's model, as all workers do, and may run to its end.
 
 from __future__ import annotations
 
+from quorate.loops.script import search
 from quorate.loops.script.script_objects import find_length
-from quorate.loops.source import search
 
 _MARGIN = 1.05  # times the run's steps, up to which a loop is not worth a warning
 _FURTHER_STEPS = 2

@@ -15,8 +15,8 @@ import torch
 
 from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import TWISTER_WORDS, set_twister_words
+from quorate.loops.script import search
 from quorate.loops.script.hooks import replace_methods
-from quorate.loops.source import search
 from quorate.loops.step.watched import WatchedScript
 from quorate.training.miniature import list_parameters
 

@@ -112,7 +112,7 @@ class OwnSchedule:
             )
             self._step_counters = dict(increments.items() & self._last_increments.items())
             self._last_increments = increments
-            self._repeated.end_stride(max(0, step - before.step - 1), is_ordinary=True)
+            self._repeated.end_stride(max(0, step - before.step - 1))
         if self._schedulers.get_positions() != self._positions:
             self._note_move()
         self._repeated.begin_stride()

@@ -167,7 +167,7 @@ class FederatedParty(ServerSums):
         self.party.coverage = 1.0
         if division.is_exact and self.seat is not None:
             division.seat = self._find_seat()
-            self.party.coverage = self.gradients.find_coverage(number, team.gather, division.seat[1])
+            self.party.coverage = self.gradients.find_coverage(number, team.gather)
 
     def _find_seat(self) -> tuple[int, int]:
         """Return this process's number among those that divide a step, and their number."""

@@ -96,7 +96,7 @@ class RunRates:
             return False
         if run.state.schedule is not None and run.state.schedule.clock:
             raise QuorateError(
-                "the other workers skip steps by `quorate.split_work`, but this script does not",
+                "the other workers save steps by `quorate.split_work`, but this script does not",
                 "run the same script on all, and call `quorate.split_work` within the `with`",
             )
         schedules = self.schedules

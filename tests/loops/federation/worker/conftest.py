@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.loops.log import RECEIVERS
-from quorate.loops.source import search
+from quorate.loops.script import search
 from quorate.loops.step import watched
 from quorate.training.optimizer_trial import Behaviour
 from tests.loops.federation.worker.stand_ins import Process

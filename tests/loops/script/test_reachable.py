@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader
 
-from quorate.loops.source import reachable, search
+from quorate.loops.script import reachable, search
 from tests.forked import ranks
 
 

@@ -8,8 +8,8 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.loops.script import search
 from quorate.loops.script.script_objects import ScriptObjects
-from quorate.loops.source import search
 
 
 @pytest.mark.integration

@@ -10,7 +10,7 @@ import sys
 import sysconfig
 import threading
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -57,15 +57,17 @@ def _list_parts(each: Any) -> list[Any]:
     return gc.get_referents(each)
 
 
-def list_reachable() -> list[Any]:
-    """Return the objects that are nearest to the script's variables, by a breadth-first search."""
-    found = _list_roots()
+def list_reachable(
+    roots: list[Any] | None = None, most: int | None = None, is_followed: Callable[[Any], bool] = lambda value: True
+) -> list[Any]:
+    """Return the objects that are nearest to some roots, by a breadth-first search; None: the script's variables."""
+    found = list(filter(is_followed, _list_roots() if roots is None else roots))
     seen = set(map(id, found))
     for each in found:
         for part in filter(gc.is_tracked, _list_parts(each)):
-            if id(part) not in seen:
+            if id(part) not in seen and is_followed(part):
                 seen.add(id(part))
                 found.append(part)
-        if len(found) > _MOST_OBJECTS:
+        if len(found) > (_MOST_OBJECTS if most is None else most):
             break
     return found

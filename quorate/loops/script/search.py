@@ -17,8 +17,8 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader, Sampler
 
 from quorate.core.torch_internals import LoaderIterator, get_index_sampler, has_loaded_batches, list_inner_schedulers
+from quorate.loops.script.reachable import list_reachable
 from quorate.loops.script_warnings import warn_in_script
-from quorate.loops.source.reachable import list_reachable
 
 INNER_OPTIMIZERS = ("optimizer", "_optimizer", "base_optimizer", "_base_optimizer", "original_optimizer")
 """The attributes in which wrappers keep an optimizer."""

@@ -1,1 +1,0 @@
-"""Reads a running script's source, frames and heap, and changes nothing."""
