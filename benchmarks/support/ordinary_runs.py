@@ -96,9 +96,15 @@ def watch(kind: Any, ready: Any, unsettled: float = 0.0) -> Any:
             return super().make_schedule(*arguments)
 
         def loss(self, rows: Any) -> Tensor:
-            self.times.append(time.perf_counter())
+            began = time.perf_counter()
+            loss = super().loss(rows)
+            if loss.requires_grad:  # a repeated iteration calls no such hook
+                loss.register_hook(lambda _: self.note_step(began))
+            return loss
+
+        def note_step(self, began: float) -> None:
+            self.times.append(began)
             self.sent.append(_read_sent_bytes())
-            return super().loss(rows)
 
         def metric(self) -> Tensor:
             seconds = time.perf_counter() - self.began

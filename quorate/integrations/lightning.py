@@ -45,6 +45,16 @@ if not is_older("lightning", "2.6"):
     _AVERAGING_CALLBACKS += (callbacks.WeightAveraging,)
 
 
+def _count_training_steps(trainer: Trainer) -> float:
+    """Return the steps of a run, without the epoch that `StochasticWeightAveraging` adds for BatchNorm."""
+    steps: float = trainer.estimated_stepping_batches
+    kind = callbacks.StochasticWeightAveraging
+    has_extra_epoch = any(isinstance(each, kind) for each in trainer.callbacks) and trainer.max_steps < 0
+    if has_extra_epoch and kind.pl_module_contains_batch_norm(trainer.lightning_module):
+        return steps - steps // trainer.max_epochs
+    return steps
+
+
 class QuorateStrategy(ShardingStrategy):
     """Trains a `LightningModule` by a Quorate program on all processes of the trainer.
 
@@ -180,7 +190,7 @@ class QuorateStrategy(ShardingStrategy):
     def _count_steps(self, trainer: Trainer) -> float | None:
         """Return the length of the run; None if it depends on the data of the other parties."""
         if self._steps or not (self._is_party and self._follows_clock):
-            return float(self._steps or trainer.estimated_stepping_batches)
+            return float(self._steps or _count_training_steps(trainer))
         return trainer.max_steps if trainer.max_epochs == -1 and trainer.max_steps > 0 else None
 
     def _join_group(self, trainer: Trainer) -> None:
@@ -227,6 +237,8 @@ class QuorateStrategy(ShardingStrategy):
             self.loop = self._training.enter_context(
                 distributed(self.lightning_module, self.optimizers, timeout=self._timeout_seconds)
             )
+            self.loop._script.may_repeat_data = False  # this epoch trains nothing, so equal batches do no harm
+            self.loop._script.same_batch_remedy = ""
 
     def on_train_end(self) -> None:
         """End the program, which leaves the same model on all workers."""

@@ -130,7 +130,7 @@ def test_a_link_that_gains_nothing_gives_one_machines_loss_in_about_its_time(reh
     assert loop["expected"]["loss"] == pytest.approx(loop["plain"]["loss"], rel=0.02)
     assert loop["is_alone"]
     assert loop["expected"]["step_seconds"] == pytest.approx(STEP)
-    assert 0.85 < loop["speed_up"] < 1
+    assert 0.7 < loop["speed_up"] < 1  # five of the 40 steps are sent before that is known
 
 
 @pytest.mark.processes

@@ -8,6 +8,7 @@ import torch
 import quorate
 from tests.gpu.machine import join_nccl, use_kernels
 from tests.integrations.launch import run_cases
+from tests.loops.roles import is_computed
 from tests.loops.work.unequal_cases import gather, with_speeds
 
 
@@ -22,7 +23,8 @@ def case_a_slow_gpu_follows_and_the_minimum_is_found(folder):
             quorate.distributed(model, optimizer, "auto", offload=offload),
         ):
             for _ in quorate.split_work(range(50)):
-                pause()
+                if is_computed():
+                    pause()
                 optimizer.zero_grad()
                 (model[0] - 0.5 - 0.2 * torch.randn(600, generator=generator).cuda()).square().sum().backward()
                 optimizer.step()

@@ -15,6 +15,7 @@ from quorate.core.errors import QuorateError
 from tests.integrations.launch import run_cases
 from tests.loops import optimizers
 from tests.loops.parity_cases import ROOT
+from tests.loops.roles import is_computed
 from tests.loops.transports import gather, join, run_in_federation, run_in_group
 
 PAGE = ROOT / "docs/details/loop-rules.md"
@@ -45,7 +46,8 @@ def train(rank, distribute, pause, splits=False, has_noise=False, kind=torch.opt
     batches = list(torch.randn(8, 4, 2))
     with distribute(model, optimizer, **{"program": "auto"} | settings):
         for batch in quorate.split_work(batches) if splits else batches:
-            pause()
+            if is_computed():
+                pause()
             optimizer.zero_grad()
             model(batch + rank).square().mean().backward()
             optimizer.step()

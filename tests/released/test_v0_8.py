@@ -163,9 +163,8 @@ def test_a_stopped_masked_run_of_parties_is_continued_to_its_end_and_keeps_its_b
     assert script.read_tensors("masked/best.safetensors") == best
     assert [line["values"] for line in lines] == [pytest.approx(epoch[0]["pooled"]) for epoch in epochs]
 
-    # The parties skip ahead to the run's clock, and don't train the finished epochs again.
-    steps = sum(epoch[0]["steps"] for epoch in epochs[: len(VALIDATIONS)])
-    assert steps < BATCHES
+    # The parties repeat the finished epochs from memory, so their counters are right, with or without the weight.
+    assert {(epoch[0]["steps"], epoch[0]["batches"]) for epoch in epochs} == {(BATCHES, BATCHES)}
 
 
 @pytest.mark.processes

@@ -1,7 +1,8 @@
 """Averages a script's moving averages of the weights, such as a momentum teacher, at the end of its loop.
 
 With local steps, each one follows its own worker's model. The update is linear, so their mean is the moving average of
-the workers' mean model.
+the workers' mean model. But if the workers were built with different weights, only rank 0's average has begun at the
+run's initial model, so that one counts.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from torch import nn
 from quorate.core.library_files import is_library_file
 from quorate.loops.node.replicas import Replicas
 from quorate.loops.script.averages import AverageWatch
+from quorate.loops.script.checksums import compute_checksum
 from quorate.loops.script.sharding import get_local
 
 
@@ -34,6 +36,7 @@ class Teachers:
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._watch = AverageWatch(model)
+        self._initial = compute_checksum([get_local(each) for each in model.parameters()])
 
     def end_step(self) -> None:
         """Look for moving averages."""
@@ -49,6 +52,7 @@ class Teachers:
         if not names:
             return
         inside = {get_local(each).data_ptr() for each in (*self._model.parameters(), *self._model.buffers())}
+        have_one_start = len(set(replicas.gather_json(self._initial))) == 1
         copies = {each.name: each.tensors for each in self._watch.list_copies(_list_variables())}
         for name in names:
             tensors = [each for each in copies.get(name, ()) if each.data_ptr() not in inside]
@@ -56,5 +60,5 @@ class Teachers:
             types = replicas.gather_json([[str(each.dtype), list(each.shape)] for each in tensors])
             if all(each == types[0] for each in types):  # a script may keep its average on rank 0 alone
                 different = replicas.find_different(tensors)
-                replicas.average([each for each in different if each.is_floating_point()], weight)
-                replicas.overwrite([each for each in different if not each.is_floating_point()])
+                replicas.average([each for each in different if have_one_start and each.is_floating_point()], weight)
+                replicas.overwrite([each for each in different if not (have_one_start and each.is_floating_point())])

@@ -15,7 +15,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import Optimizer
-from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, Dataset
 
 from quorate.core.torch_internals import CHILD_TABLE
@@ -46,13 +45,11 @@ class Copy(NamedTuple):
     Args:
         name: The shortest expression by which the script reaches it.
         tensors: Its tensors, or this process's shards of them.
-        is_repeated: Whether it is in an `AveragedModel`, whose updates `split_work` repeats.
     """
 
     name: str
     holder: Any
     tensors: list[Tensor]
-    is_repeated: bool
 
 
 def _is_tensor(value: Any) -> bool:
@@ -85,18 +82,18 @@ def _list_holders(variables: Variables) -> Iterator[Copy]:
             continue
         seen[id(value)] = value
         if _is_tensor(value):
-            yield Copy(name, value, [value], False)
+            yield Copy(name, value, [value])
             continue
         if issubclass(type(value), nn.Module):
             if CHILD_TABLE in read_attributes(value):  # or else it is half constructed
                 tensors = list(filter(_is_tensor, (*value.parameters(), *value.buffers())))
-                yield Copy(name, value, tensors, any(isinstance(each, AveragedModel) for each in value.modules()))
+                yield Copy(name, value, tensors)
             members = [each for each in _list_members(value) if not each[0].startswith("._")]
         else:
             members = _list_members(value)
         if issubclass(type(value), dict | list | tuple):
             if tensors := [each for _, each in members if _is_tensor(each)]:
-                yield Copy(name, value, tensors, False)
+                yield Copy(name, value, tensors)
             members = [each for each in members if not _is_tensor(each[1])] if len(members) <= _FEW_ENTRIES else []
         if depth < _DEEPEST:
             queue.extend((name + text, each, depth + 1) for text, each in members)

@@ -143,6 +143,7 @@ class ModuleOutputs:
         self._series: dict[Hashable, _Series] = {}
         self._attributes: dict[nn.Module, list[tuple[nn.Module, str]] | None] = {}  # see `SideEffects`
         self._overwritten: set[nn.Module] = set()  # whose outputs the script changes in place
+        self._causes: dict[nn.Module, str] = {}  # why some can't be recorded
         self._misses: dict[nn.Module, int] = {}  # the last repeats in a row that had to compute an output
         self._is_real = True
         self._precedes_real = False
@@ -201,7 +202,7 @@ class ModuleOutputs:
     def replace_batch(self, iterator: Any, batch: Any) -> Any:
         """Return what the script gets for a loader's batch. The loader has advanced, so it ends as on one machine."""
         self.on_batch(batch)
-        place = self._count_call(id(iterator)) if self.repeats_batches else None
+        place = self._count_call(iterator) if self.repeats_batches else None
         if place is None:
             return batch
         records, number = place
@@ -221,6 +222,8 @@ class ModuleOutputs:
             output = self._find_output(module, arguments, inputs, compute, *place)
         else:
             output = compute()
+            if place and module in self._causes:
+                self._count_miss(module, is_miss=True)
         self.after_call()
         return output
 
@@ -244,7 +247,7 @@ class ModuleOutputs:
         before = RandomState(self._device)
         call = records.pop(number, None)
         can_reuse = call is not None and self._can_reuse(module, call, inputs)
-        if call is not None and not self._is_real and not self._has_new_batch:
+        if call is not None:
             self._count_miss(module, not can_reuse)
         if call is not None and can_reuse:
             if before == call.draws[0]:
@@ -265,14 +268,14 @@ class ModuleOutputs:
         return make_stand_in(copied, sources, self._prepare_recomputation(compute, before))
 
     def _count_miss(self, module: nn.Module, is_miss: bool) -> None:
-        if self._misses.get(module, 0) < _TOLD_MISSES:
-            self._misses[module] = self._misses.get(module, 0) + 1 if is_miss else 0
-            if self._misses[module] == _TOLD_MISSES:
-                self._tell_cost(module, _OTHER_INPUTS)
-
-    def _tell_cost(self, module: nn.Module, cause: str) -> None:
-        name = type(module).__name__
-        self._log(f"every iteration runs the forward pass of `{name}`, which gains less, since it {cause}")
+        """Note whether a call had to be made, and say so once that has cost the repeats some time."""
+        if self._is_real or self._has_new_batch or self._misses.get(module) == _TOLD_MISSES:
+            return
+        self._misses[module] = self._misses.get(module, 0) + 1 if is_miss else 0
+        if self._misses[module] == _TOLD_MISSES:
+            name = type(module).__name__
+            cause = self._causes.get(module, _OTHER_INPUTS)
+            self._log(f"every iteration runs the forward pass of `{name}`, which gains less, since it {cause}")
 
     def _can_reuse(self, module: nn.Module, call: _Call, inputs: list[Any]) -> bool:
         if _count_writes(list_leaves(call.output)) != call.writes:
@@ -326,7 +329,7 @@ class ModuleOutputs:
             self.has_collectives = True
             cause = "makes a collective call"
         if self._attributes[module] is None:
-            self._tell_cost(module, cause)
+            self._causes[module] = cause
         return output
 
     def _prepare_recomputation(self, compute: Callable[[], Any], draws: RandomState) -> Callable[[], Any]:

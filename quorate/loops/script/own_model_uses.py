@@ -39,8 +39,8 @@ class OwnModelUses:
     def __init__(self, has_own_model: Callable[[], bool], warn: Callable[[str], None]) -> None:
         self._has_own_model = has_own_model
         self._warn = warn
-        self.before_use: Callable[[str], None] = lambda kind: None
-        """Called before each use; it may load the common model."""
+        self.before_use: Callable[[str], bool | None] = lambda kind: False
+        """Called before each use; it may load the common model. It returns True for a use that comes in every step."""
         self.on_mode: Callable[[bool], None] = lambda is_training: None
         """Called after each `train()` and `eval()`."""
         self.measure_weights: Callable[[], object] = lambda: None
@@ -108,7 +108,8 @@ class OwnModelUses:
         self._validated = None
 
     def _note_save(self, *_: Any) -> None:
-        self.before_use(SAVES)
+        if self.before_use(SAVES):  # as for a moving average
+            return
         self.has_any_use = True
         if self._shows_old_model:
             self._old.add(SAVES)

@@ -39,6 +39,7 @@ class Gradients:
         scalers: Sequence[Any],
     ) -> None:
         self._exchange = exchange
+        self._is_closed = False
         self.reads = [FirstRead(each, partial(self._read, number)) for number, each in enumerate(optimizers)]
         for number, reads in enumerate(self.reads):
             reads.on_scaling = partial(self._note_scaling, number)
@@ -80,7 +81,7 @@ class Gradients:
     def watch_reads(self) -> None:
         """Mark new gradients, also if the transport does not exchange them."""
         for reads in self.reads:
-            if not reads.is_watching:
+            if not reads.is_watching and not self._is_closed:
                 reads.watch([each for group in reads.optimizer.param_groups for each in group["params"]], False)
 
     def weigh_by_divisors(self, number: int, processes: Replicas) -> None:
@@ -127,6 +128,7 @@ class Gradients:
 
     def close(self) -> None:
         """Remove all hooks."""
+        self._is_closed = True
         for number, reads in enumerate(self.reads):
             self.sharing.end(number)
             reads.close()

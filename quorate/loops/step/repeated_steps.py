@@ -60,9 +60,10 @@ class RepeatedSteps:
 
     def record(self, number: int) -> None:
         """Copy an optimizer's gradients, before the script clips or unscales them."""
-        self._recorded.pop(number, None)
         parameters = list_parameters(self._layers[number][-1])
-        self._recorded[number] = _copy({each: each.grad for each in parameters if each.grad is not None})
+        if gradients := {each: each.grad for each in parameters if each.grad is not None}:
+            self._recorded.pop(number, None)
+            self._recorded[number] = _copy(gradients)
 
     @contextmanager
     def open(self, on_step: Callable[[], None]) -> Iterator[None]:

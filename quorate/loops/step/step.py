@@ -36,6 +36,8 @@ class Step:
         self.transport = transport
         optimizers = script.optimizers
         self.gradients = Gradients(script.model, optimizers, transport.party, transport.exchange, scalers)
+        self.outer: Step | None = None
+        """If this step averages within a node, that of the node as a whole, which has the clock."""
         self.on_finish: Callable[[float], None] | None = None
         """Called at the loop's end, with the seconds that it has spent outside exchanges."""
         behaviours = script.behaviours if transport.steps_locally else [Behaviour()] * len(optimizers)
@@ -65,6 +67,10 @@ class Step:
         transport = self.transport
         boost = self._boosts[number]
 
+        if self.outer is not None and self.outer.script.repeated_steps.is_open:
+            yield closure
+            yield None
+            return
         if script.repeated_steps.is_open:
             yield from script.repeated_steps.run_step(number, closure)
             return

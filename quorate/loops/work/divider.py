@@ -201,13 +201,15 @@ class Divider:
         if not shape.inner and self._items.length is not None:
             step = range(step.start, min(step.stop, self._items.length))
         is_usual = len(step) == usual and (bool(shape.inner) or not self._watch.accumulated)
-        if not step or (not is_usual and (self.divisor.exists or (shape.needs_check and self._check is None))):
+        needs_check = self._check is None and shape.needs_check(self.are_all_dividing)
+        if not step or (not is_usual and (self.divisor.exists or needs_check)):
             return
         part = self._find_part(len(step))
+        # A process that is a node by itself divides nothing, but its record must stay like those of its group.
+        if needs_check and (part.parts > 1 or (self._first_place.is_fixed and not self.are_all_dividing)):
+            self._begin_check()
         if part.parts == 1:
             return
-        if shape.needs_check and self._check is None:
-            self._begin_check()
         if self._counts_first_only:
             part = Part(factor=self._place.size) if self._place.number == 0 else part._replace(factor=0.0)
         else:
@@ -365,7 +367,8 @@ class Divider:
         shape.end_step(observed, self._start + position, is_expected, position + 1 == self._items.length, rows)
         if self._check is not None:
             self._close_check()
-            shape.end_check(self._judge(self._check, position, observed.is_complete), observed.items)
+            problem = self._judge(self._check, position, observed.is_complete)
+            shape.end_check(problem, observed.items, self._check.is_compared)
         elif division.pieces.total > 1 and not was_observing and not division.is_observing:
             self._times.end_step(self.share, self.repeats.outputs.reused_seconds, is_cut=bool(shape.rows))
             division.divided_steps += 1
@@ -380,7 +383,11 @@ class Divider:
         record = check.describe(self.divisor.present, self.part.parts)
         record |= {"shard": self._first_place.shard, "end": position, "is_complete": is_complete}
         record["has_repeated"] = self._script.given.reuse_outputs is None
-        return find_problem(self._processes.gather(record), self.shape.holds_batches)
+        records = self._processes.gather(record | {"holds_batches": self.shape.holds_batches})
+        if len({each["holds_batches"] for each in records}) > 1:  # the own check of some has failed
+            self.shape.holds_batches = False
+            return None
+        return find_problem(records, self.shape.holds_batches)
 
     @contextmanager
     def repeat_step(self, on_step: Callable[[], None]) -> Iterator[None]:

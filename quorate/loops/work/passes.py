@@ -66,6 +66,7 @@ class Passes:
         self._stride: Stride | None = None  # the last one
         self._usual: Stride | None = None  # the last one that came twice in a row
         self._repeated = 0  # strides since the last real one
+        self._has_kept_up = False
         self.is_regular = True
         """Whether all strides of the last pass were the usual one, so that no process can have made more steps."""
         self._warned: set[str] = set()
@@ -110,6 +111,7 @@ class Passes:
                     self._sitting_out.end_step(stride.steps)
                     self.report.steps_wait = self._sitting_out.has_collectives
                 unit = self._find_unit(stride)
+                self._has_kept_up |= unit is not None and not clock.is_behind
                 count = 0 if unit is None else self._count_saved(unit, position, items)
                 unit = unit or stride
                 skipped = count if self._skips else 0
@@ -138,9 +140,10 @@ class Passes:
     def _skips(self) -> bool:
         """Whether a latecomer leaves out iterations, with their validations and saves.
 
-        A party repeats them, to know its best model.
+        A party repeats them, to know its best model. So does a worker that has only fallen behind.
         """
-        return (self._clock.is_behind and self._transport.party.own is None) or not self.divider.may_repeat_step
+        is_late = self._clock.is_behind and not self._has_kept_up and self._transport.party.own is None
+        return is_late or not self.divider.may_repeat_step
 
     def _compute(self, position: int, number: int) -> Iterations:
         """Run the iterations up to the next step, or to the end of the pass."""

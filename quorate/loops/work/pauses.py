@@ -6,6 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from math import inf
 
 import torch
 
@@ -74,19 +75,24 @@ class Pauses:
         if seed is not None:
             script.between_passes.seed_generators(seed)
 
-    def _is_occasional(self, kind: str) -> bool:
-        """Note a use of the model, and return False if such uses are frequent."""
+    def _measure_period(self, kind: str) -> float:
+        """Note a use of the model, and return the mean number of steps between the last ones."""
         times = self._uses[kind]
         now = self._script.clock.time
         if not times or times[-1] != now:
             times.append(now)
-        return len(times) < _USES or now - times[0] >= _SHORTEST_PERIOD * (_USES - 1)
+        return (now - times[0]) / (_USES - 1) if len(times) == _USES else inf
 
-    def _prepare_use(self, kind: str) -> None:
+    def _prepare_use(self, kind: str) -> bool:
+        """See `OwnModelUses.before_use`."""
+        period = self._measure_period(kind) if self._script.is_in_iteration else inf
+        if period >= _SHORTEST_PERIOD:
+            self._show_to(kind)
+        return period == 1
+
+    def _show_to(self, kind: str) -> None:
         """Show the common model to a validation or a save under a condition such as `step % 100 == 0`."""
         script = self._script
-        if script.is_in_iteration and not self._is_occasional(kind):
-            return
         if kind == VALIDATES and self.draws is not None:
             self.draws.begin_validation()
         if not script.is_in_iteration or not script.may_differ or script.shown.is_active:

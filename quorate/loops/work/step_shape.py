@@ -90,8 +90,12 @@ class StepShape:
         """The micro-batches of an inner loop that can be divided."""
         self.rows = 0
         """Those of a batch that can be cut."""
-        self.needs_check = False
-        """Whether the next divided step is to be checked."""
+        self._needs_check = False
+        self._has_own_check = False  # without a comparison, as while each node makes its steps alone
+
+    def needs_check(self, is_compared: bool) -> bool:
+        """Return whether the next divided step is to be checked, with or without the other workers."""
+        return self._needs_check and (is_compared or not self._has_own_check)
 
     def expect(self, items: int) -> None:
         """Learn that the steps have a number of iterations from now on."""
@@ -154,7 +158,7 @@ class StepShape:
         self._settle(items, Pieces(count, micro_batches=count))
         self.cadence = cadence
         self.inner = count if cadence is None else 0
-        self.needs_check = self._script.given.reuse_outputs is not True
+        self._needs_check = self._script.given.reuse_outputs is not True
         self._note_facts()
 
     def _judge_batch(self, step: Observed, rows: int) -> None:
@@ -168,9 +172,9 @@ class StepShape:
         if step.items == 1 and (count := max(step.callers.values(), default=0)) > 1:
             self._tell(_INNER_LOOP.format(count=count))
 
-    def end_check(self, problem: str | None, items: int) -> None:
+    def end_check(self, problem: str | None, items: int, is_compared: bool) -> None:
         """Take the result of `find_problem` for a step with a number of iterations."""
-        if not self.needs_check:  # the accumulation has just changed
+        if not self._needs_check:  # the accumulation has just changed
             return
         self._watched += 1
         count = self._division.pieces.total
@@ -179,8 +183,9 @@ class StepShape:
             if items > 1 and self._watched < _PATIENCE:
                 self.usual = self.cadence.items = items
                 self._division.pieces = self._limit(Pieces(items, micro_batches=items))
+        self._has_own_check = problem is not None and not is_compared
         if problem == "":
-            self.needs_check = False
+            self._needs_check = not is_compared
         elif problem and self.holds_batches:
             self.holds_batches = False
             self._tell(_FORWARD.format(problem=problem))

@@ -26,6 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from tests.conformance.resuming.cells import ONE_MACHINE, PLAIN_WAYS
+from tests.loops.roles import is_computed
 from tests.loops.transports import gather, on_slow_link
 
 STEPS = 16  # of an epoch
@@ -135,7 +136,7 @@ class Script:
             compute_loss(self.model, rows.to(self.device)).backward()
             (self.container or self.optimizer).step()
             self.scheduler.step()
-            self.steps_made += 1
+            self.steps_made += is_computed()
 
     def save(self, loop):
         """Save, and return what `measure` must give after a load."""

@@ -19,6 +19,7 @@ from tests.commands import until
 from tests.integrations.launch import run_cases
 from tests.loops.federation import scripts
 from tests.loops.federation.machines import Federation, compute_loss, find_port, make_batch, require_same, take_step
+from tests.loops.roles import is_computed
 from tests.loops.work import accumulating_scripts as accumulating
 
 ROWS = 240
@@ -79,7 +80,8 @@ def split_work(number, rank, size, epochs=3, is_sharded=False, dies_at=None, **s
         for _ in range(epochs):
             seen.append([])
             for rows in quorate.split_work(loader):
-                seen[-1] += rows.tolist()
+                if is_computed():
+                    seen[-1] += rows.tolist()
                 if dies_at is not None and loop.steps >= dies_at:
                     os._exit(1)
                 optimizer.zero_grad()

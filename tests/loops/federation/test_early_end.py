@@ -11,6 +11,7 @@ import quorate
 from quorate.core.errors import QuorateWarning
 from quorate.loops.script import search
 from quorate.programs.rounds.messages import PARAMETERS
+from tests.loops.roles import is_computed
 
 MASKED = {"secure_aggregation": True, "workers": 3}
 
@@ -27,7 +28,8 @@ def train(machine, batches, epochs=2, validates=False, split=False, program="aut
     with quorate.distributed(model, optimizer, program, sampler=[], scaler=[], **settings):
         for _ in range(epochs):
             for batch in quorate.split_work(loader) if split else loader:
-                machine.sleep(0.1)
+                if is_computed():
+                    machine.sleep(0.1)
                 optimizer.zero_grad()
                 (model(batch) - 1).square().mean().backward()
                 optimizer.step()

@@ -27,6 +27,7 @@ from quorate.programs.rounds.messages import Cursor, Hello
 from quorate.programs.rounds.shares import Shares
 from tests.loops.federation.machines import require_same
 from tests.loops.federation.scripts import count_up
+from tests.loops.roles import is_computed
 
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 ITEMS = 90
@@ -54,8 +55,9 @@ def read_items(machine, make, seen, epochs=1, **settings):
     with quorate.distributed(model, optimizer, "local_sgd", **settings):
         for epoch in range(epochs):
             for item in quorate.split_work(data):
-                machine.sleep(0.1)
-                seen.append((epoch, int(item)))
+                if is_computed():
+                    machine.sleep(0.1)
+                    seen.append((epoch, int(item)))
                 optimizer.step()
 
 

@@ -8,6 +8,7 @@ import torch
 import quorate
 from quorate.programs.scaling import rule
 from tests.loops.federation.virtual import World, count_models
+from tests.loops.roles import is_computed
 from tests.loops.work.scripts import Noise
 
 FOUR_BITS = 513 * 4 / 8
@@ -92,7 +93,8 @@ def fit_own_target(machine, federation):
     target = 3.0 * (torch.arange(512) % 3 == machine.number)
     with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, steps=340):
         for _ in quorate.split_work(range(340)):
-            machine.sleep(1.0)
+            if is_computed():
+                machine.sleep(1.0)
             optimizer.zero_grad()
             (model[0] - target - 0.3 * torch.randn(512, generator=generator)).square().sum().backward()
             optimizer.step()

@@ -96,7 +96,7 @@ def case_the_process_group_carries_the_buckets_if_no_connection_can_be_made(fold
     expected = train(build(), with_bits(2))
     with name_case("no connections") as patch:
         patch.setattr(ProcessNode, "_connect_owner_hops", lambda *_: None)
-        assert torch.equal(train(build(), with_bits(2)), expected)
+        require_near(train(build(), with_bits(2)), expected, 1e-5)  # an early bucket is scaled in another order
 
 
 def case_a_gradient_that_one_rank_changes_after_its_buckets_have_left_counts(folder):

@@ -23,6 +23,7 @@ from quorate.exchange.collectives.halving_doubling import halving_doubling
 from quorate.loops.group.joining import join_processes
 from tests.gpu import plain
 from tests.integrations.launch import run_cases
+from tests.loops.roles import is_computed
 from tests.loops.transports import gather, join, on_slow_link
 from tests.loops.work import accumulating_scripts as accumulating
 from tests.loops.work.division_cases import set_useless_link
@@ -180,8 +181,8 @@ def run_script(state=None, epochs=range(3), skips=False):
         for _ in epochs:
             seen.append([])
             for rows in quorate.split_work(loader):
-                seen[-1] += rows.tolist()
-                if skips and len(seen[-1]) == 60:
+                seen[-1] += rows.tolist() * is_computed()
+                if skips and len(seen[-1]) == 60 and is_computed():
                     continue
                 optimizer.zero_grad()
                 nn.functional.mse_loss(model(inputs[rows]), targets[rows]).backward()

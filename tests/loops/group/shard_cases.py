@@ -30,6 +30,7 @@ from quorate.core.errors import QuorateError
 from quorate.loops.group.machine_mesh import make_machine_mesh
 from tests.integrations.launch import run_cases
 from tests.loops.group.machine_cases import place_on
+from tests.loops.roles import is_computed
 from tests.loops.transports import gather, on_slow_link
 from tests.loops.work.division_cases import set_useless_link
 from tests.loops.work.drawn_cases import set_link
@@ -64,7 +65,8 @@ class Script:
     def train_epoch(self):
         seen = []
         for rows in quorate.split_work(self.loader):
-            seen += rows.tolist()
+            if is_computed():
+                seen += rows.tolist()
             self.optimizer.zero_grad()
             self.compute_loss(rows).backward()
             nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
@@ -167,7 +169,7 @@ def accumulate(script, split, is_inner):
     def backward(rows, is_last):
         script.model.set_requires_gradient_sync(is_last)
         (script.compute_loss(rows) / 4).backward()
-        passes.append(rows)
+        passes.extend([rows] * is_computed())
 
     for _ in range(2):
         for index, rows in split(enumerate(script.loader)):

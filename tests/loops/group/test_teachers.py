@@ -78,6 +78,25 @@ def test_a_moving_average_ends_as_the_mean_of_the_ranks(keep, first_step):
     torch.testing.assert_close(last, (own + other) / 2)
 
 
+def test_ranks_that_were_built_with_different_weights_end_with_the_average_of_rank_0():
+    def script(node):
+        model, step, loop = prepare(node)
+        model_weights = next(model.parameters()).detach()
+        model_weights += 0.01 * node.rank
+        teacher, list_tensors = keep_module(model)
+        with loop:
+            for _ in range(21):
+                step()
+                for slow, fast in zip(teacher.parameters(), model.parameters(), strict=True):
+                    slow.lerp_(fast.detach(), 0.1)
+            own = flatten(list_tensors())
+        return own, flatten(list_tensors())
+
+    (own, last), (_, others_last) = run_ranks(script)
+    assert torch.equal(last, own)
+    assert torch.equal(others_last, own)
+
+
 def test_a_ranks_own_network_saved_copy_and_average_stay_as_they_are():
     def script(node):
         model, step, loop = prepare(node)

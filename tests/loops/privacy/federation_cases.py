@@ -19,6 +19,7 @@ from tests.commands import until
 from tests.integrations.launch import run_cases
 from tests.loops.federation.machines import Federation
 from tests.loops.privacy.runs import read_charges
+from tests.loops.roles import is_computed
 from tests.sites.officer.page_text import text_of
 
 BATCH = 40
@@ -40,6 +41,8 @@ def train(party, federation, workers=4):
                 (model(x) * torch.zeros(2)).mean().backward()
                 total = model.weight.grad * BATCH / 2
                 optimizer.step()
+                if not is_computed():
+                    continue
                 with Path("sums.jsonl").open("a") as file:
                     print(json.dumps([float(total.var()), total[0, :4].tolist()]), file=file)
     return True

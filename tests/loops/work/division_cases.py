@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import warnings
 from contextlib import redirect_stderr
@@ -192,6 +193,30 @@ def case_what_is_no_plain_sum_gives_one_machines_model(folder):
             require_one_machines_model(run_text(text), run)
             assert reason in log, log
             assert (len(run.batches) == 96) == bool(reason)
+
+
+def case_a_gradient_that_depends_on_earlier_batches_is_found_or_declared(folder):
+    join()
+    lines = "loss = run.loss(batch, 'mean'); (loss * baseline).backward(); baseline = 1 + loss.item() * (index % 4 < 3)"
+    text = "baseline = 1.0" + write_loop(lines)
+    for settings in ({}, {"reuse_outputs": False}):
+        run, log = run_with_log(text, partial(EXACT, **settings))
+        require_one_machines_model(run_text(text), run)
+        assert ("runs the forward passes of all micro-batches" in log) == (not settings), log
+        assert len(run.batches) < 60
+
+
+def case_the_summary_has_the_facts_and_each_can_be_given(folder):
+    rank = join()
+    text = write_loop("run.loss(batch, 'mean').backward()")
+    facts = {"accumulation": 4, "reuse_outputs": True, "data": "same"}
+    counts = []
+    for given in ({}, facts):
+        run = run_text(text, partial(EXACT, summary=folder.with_suffix(".json"), **given))
+        require_one_machines_model(run_text(text), run)
+        counts.append(len(run.batches))
+        assert rank or json.loads(folder.with_suffix(".json").read_text())["script"] == facts
+    assert rank or counts[1] < counts[0]  # the first worker computes no whole step for a check
 
 
 def case_a_loop_that_is_left_after_each_step_gets_different_batches(folder):

@@ -106,6 +106,14 @@ def test_a_latecomer_skips_what_the_others_have_done_and_calls_its_schedulers_fo
     assert (once.last_epoch, twice.last_epoch) == (15, 30)
 
 
+def test_a_worker_that_falls_behind_later_skips_nothing():
+    script = Script(gain=1)
+    script.run(4)
+    script.clock.due = 17
+    script.clock.is_behind = True
+    assert script.run(15) == [0, 13, 14]
+
+
 def test_nested_passes_are_refused():
     script = Script()
     outer = script.iterate(5)

@@ -68,7 +68,7 @@ class Validator:
         self._parts = parts
         self._team = team
         self._warn = warn
-        self._paused_at = -1  # the script's steps at its last pause
+        self._paused_at = (-1, -1)  # the script's `_progress` at its last pause
         self._pooled_at = -1
         self._last_place: Place | None = None
         self._steps_missed = 0  # by which the furthest party was ahead at the last validation
@@ -120,6 +120,11 @@ class Validator:
     # The model to validate.
 
     @property
+    def _progress(self) -> tuple[int, int]:
+        """A value that changes with each step, also with one that this party only repeats."""
+        return self._script.clock.made, self._script.clock.time
+
+    @property
     def has_earlier_model(self) -> bool:
         """Whether the last pause has brought a model."""
         return self._team.gather(self._earlier is not None)[0] is True
@@ -131,9 +136,9 @@ class Validator:
             takes_model: Whether `load_model` follows, which needs the model that the others validate at this place.
         """
         clock = self._script.clock
-        if self._paused_at == clock.made:
+        if self._paused_at == self._progress:
             return
-        self._paused_at = clock.made
+        self._paused_at = self._progress
         self._earlier = None
         self._check_writes()
 
@@ -167,7 +172,7 @@ class Validator:
     def load_model(self, worker: PartyWorker) -> None:
         """Load the server's last model, or that which the other parties have validated at this place."""
         version, model = worker.averager.state.version, worker.averager.common
-        if self._earlier is not None and self._paused_at == self._script.clock.made:
+        if self._earlier is not None and self._paused_at == self._progress:
             version, model = self._earlier
         self._parts.write(model)
         self._shown = (version, self._compute_fingerprint())

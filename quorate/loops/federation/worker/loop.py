@@ -57,6 +57,7 @@ class FederatedLoop(Loop):
         self._inner = inner
         self._open(Step(script, self._server, objects.list_scalers()))
         if inner is not None:
+            inner._step.outer = self._step
             inner._step.gradients.outer = self._step.gradients
             self._step.gradients.inner = inner._step.gradients
 

@@ -11,6 +11,7 @@ from torch import nn
 import quorate
 from quorate.core.errors import QuorateWarning
 from tests.loops.federation.parties.scripts import INPUTS, make_rows
+from tests.loops.roles import is_computed
 
 MASKS = pytest.mark.parametrize("masks", [False, True], ids=["plain", "masked"])
 
@@ -26,7 +27,8 @@ def train(machine, federation, validate, epochs=2, program="auto", loop_over="ep
     results = []
 
     def step(inputs, targets):
-        machine.sleep(0.1)
+        if is_computed():
+            machine.sleep(0.1)
         optimizer.zero_grad()
         (model(inputs) - targets).square().mean().backward()
         optimizer.step()

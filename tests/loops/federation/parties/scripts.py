@@ -9,6 +9,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
 
 import quorate
+from tests.loops.roles import is_computed
 
 INPUTS, BATCH = 12, 16
 _TRUTH = torch.randn(INPUTS, 1, generator=torch.Generator().manual_seed(0))
@@ -46,15 +47,16 @@ def train(machine, federation, rows, program="auto", epochs=6, spread=1.0, split
     with quorate.distributed(model, optimizer, program, federation=federation, samples=rows, **objects, **settings):
         for _ in range(epochs):
             for index, (inputs, targets) in quorate.split_work(enumerate(batches)) if split else enumerate(batches):
-                machine.sleep(0.1)
-                if before_step is not None:
-                    before_step(run)
+                if is_computed():
+                    machine.sleep(0.1)
+                    if before_step is not None:
+                        before_step(run)
                 optimizer.zero_grad()
                 (model(inputs) - targets).square().mean().backward()
                 nn.utils.clip_grad_norm_(model.parameters(), 5.0)
                 optimizer.step()
                 schedule.step()
-                run.made += 1
+                run.made += is_computed()
                 run.index = index
             run.indices.append(run.index)
             if after_epoch(run):

@@ -19,6 +19,7 @@ from quorate.loops.step import batch_weights
 from quorate.programs.rounds.messages import Term
 from tests.loops.parties import joined
 from tests.loops.parties.joined import CASES, EXACT, Case, measure_error, train_joined, train_party
+from tests.loops.roles import is_computed
 
 MASKS = pytest.mark.parametrize("masks", [False, True], ids=["plain", "masked"])
 ALLOWS_WARNINGS = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
@@ -100,7 +101,8 @@ def test_parties_with_alike_data_take_local_steps_only_if_their_denominators_are
         optimizer = torch.optim.Adam(model.parameters(), 0.01)
         with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, samples=500):
             for _ in quorate.split_work(range(90)):
-                machine.sleep(0.1)
+                if is_computed():
+                    machine.sleep(0.1)
                 optimizer.zero_grad()
                 noise = torch.randn(8, lengths[machine.number], 51, generator=generator)
                 functional.mse_loss(model(noise[..., 1:]), 5 * noise[..., :1]).backward()

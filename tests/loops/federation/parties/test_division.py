@@ -17,6 +17,7 @@ from quorate.loops.federation.setup import Settings
 from quorate.programs.rounds.messages import InvalidMessage, Packet, Term, Total
 from quorate.programs.rounds.record import Record
 from tests.loops.federation.virtual import Machine, World
+from tests.loops.roles import is_computed
 
 pytestmark = pytest.mark.integration
 SLOW = pytest.mark.slow
@@ -39,8 +40,9 @@ def train(distribute=None, pause=lambda: None, has_own_count=False, now=float):
     count = 0
     with nullcontext() if distribute is None else distribute(model, optimizer, steps=STEPS):
         for index, batch in split(enumerate(list(range(len(INPUTS))))):
-            pause()
-            batches.append(batch)
+            if is_computed():
+                pause()
+                batches.append(batch)
             ((model(INPUTS[batch]) - TARGETS[batch]).square().mean() / COUNT).backward()
             count += 1
             if (count if has_own_count else index + 1) % COUNT == 0:
@@ -131,7 +133,8 @@ def test_a_step_that_lacks_a_share_has_the_gradient_of_the_other_micro_batches(w
         gradients = []
         with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, codec="identity"):
             for index in quorate.split_work(range(80)):
-                machine.sleep(1.0)
+                if is_computed():
+                    machine.sleep(1.0)
                 (model.weight.sum() / 4).backward()  # of which the first worker has two
                 if (index + 1) % 4 == 0:
                     gradients.append(model.weight.grad.item())
@@ -162,14 +165,11 @@ def test_all_decode_the_same_gradients_after_a_new_roll(world, event):
     assert runs[0].loss < 1.1 * train_alone().loss
 
 
-@pytest.mark.filterwarnings("ignore:.*is skipped at times")
-def test_auto_streams_whole_steps_if_they_cant_be_divided(world):
+def test_a_script_that_counts_its_micro_batches_itself_is_divided(world):
     start(world, has_own_count=True)
     runs = world.run(until=1e4)
-    assert sum("can't be divided" in each for each in world.lines) == 1
-    assert not world.rounds[-1].pace.shares_gradients
-    for run in runs:
-        assert {len(each.batches) for step, each in run.steps.items() if step > 16} == {COUNT}
+    require_one_machines_quality(runs)
+    assert list_batches(runs, 20) == train_alone().steps[20].batches
 
 
 @pytest.mark.parametrize(("budget", "settings"), [(1, {}), pytest.param(8, {"secure_aggregation": True}, marks=SLOW)])
@@ -200,7 +200,8 @@ def test_workers_that_make_their_steps_alone_draw_the_same_random_numbers(world,
         losses = []
         with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3):
             for index in quorate.split_work(range(14 * COUNT)):
-                machine.sleep(1.0)
+                if is_computed():
+                    machine.sleep(1.0)
                 loss = model(INPUTS[index]).square().mean()
                 loss.backward()
                 losses.append(loss.item())
@@ -286,7 +287,6 @@ def test_wrong_bits_are_refused(program, settings, message):
         Settings.from_arguments(program, None, settings)
 
 
-@pytest.mark.filterwarnings("ignore:.*is skipped at times")
 def test_a_run_that_0_9_has_stored_with_a_divided_stream_goes_on_with_one_machines_steps(world):
     machines = start(world, budget=32, divide=False)
 

@@ -22,6 +22,7 @@ from quorate.programs.rounds.messages import PARAMETERS, Term
 from tests.loops.federation.histories import ALL_CASES, PROGRAMS
 from tests.loops.federation.parties.scripts import INPUTS, make_rows
 from tests.loops.federation.parties.validations import CuriousServer, FolderWorld, Validating
+from tests.loops.roles import is_computed
 
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 SECONDS, BATCH = 0.1, 8
@@ -133,8 +134,9 @@ class History:
         ) as loop:
             for epoch in range(self.epochs[machine.number]):
                 for inputs, targets in quorate.split_work(batches) if self.splits else batches:
-                    machine.sleep(SECONDS)
-                    self.pending.pop(machine, lambda model: None)(model)
+                    if is_computed():
+                        machine.sleep(SECONDS)
+                        self.pending.pop(machine, lambda model: None)(model)
                     optimizer.zero_grad()
                     (model(inputs) - targets).square().mean().backward()
                     optimizer.step()
