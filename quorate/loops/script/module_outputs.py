@@ -97,7 +97,7 @@ class _Call:
     """A call that was really made.
 
     Args:
-        draws: The random states before and after it.
+        draws: The random states before and after it, if it has drawn any numbers.
         attributes: The tensors that it has left in the modules' attributes.
         original: Its own output, with the graph, while an iteration that computes gradients may still take that.
         state: The result of `_list_state`, if there is an original.
@@ -106,7 +106,7 @@ class _Call:
     inputs: list[Any]
     output: Any
     writes: list[int]
-    draws: tuple[RandomState, RandomState]
+    draws: tuple[RandomState, RandomState] | None
     attributes: list[Any]
     seconds: float
     original: Any = None
@@ -155,6 +155,8 @@ class ModuleOutputs:
         """Whether a loader that the script reads by itself gives the last batch again in a repeat."""
         self.has_collectives = False
         """Whether a module has made a collective call."""
+        self.has_recomputed = False
+        """Whether a real iteration has had to make a call again, as that of a module whose input has a graph."""
         self.reused_seconds = 0.0
         """The time, by `now`, of the calls whose outputs a real iteration has taken."""
         self.now: Callable[[], float] = float
@@ -218,8 +220,9 @@ class ModuleOutputs:
             self.before_call(arguments)
             place = self._count_call((module, module.training, torch.is_grad_enabled()))
         inputs = list(islice(list_leaves(arguments), _MOST_LEAVES)) if place else []
-        if place and len(inputs) < _MOST_LEAVES and self._can_record(module):
-            output = self._find_output(module, arguments, inputs, compute, *place)
+        parameters = list(module.parameters()) if place else []
+        if place and len(inputs) < _MOST_LEAVES and self._can_record(module, parameters):
+            output = self._find_output(module, parameters, arguments, inputs, compute, *place)
         else:
             output = compute()
             if place and module in self._causes:
@@ -227,9 +230,9 @@ class ModuleOutputs:
         self.after_call()
         return output
 
-    def _can_record(self, module: nn.Module) -> bool:
+    def _can_record(self, module: nn.Module, parameters: list[nn.Parameter]) -> bool:
         """Return False for a module without parameters, which is cheap and may be a metric that adds up its calls."""
-        kinds = {isinstance(each, nn.Parameter) for each in module.parameters()}  # `functional_call` swaps in others
+        kinds = {isinstance(each, nn.Parameter) for each in parameters}  # `functional_call` swaps in others
         if kinds != {True} or self._attributes.get(module, []) is None:
             return False
         # A checkpoint around the call would compute it again in the backward pass, and miss its tensors.
@@ -238,24 +241,27 @@ class ModuleOutputs:
     def _find_output(
         self,
         module: nn.Module,
+        parameters: list[nn.Parameter],
         arguments: Any,
         inputs: list[Any],
         compute: Callable[[], Any],
         records: dict[int, _Call],
         number: int,
     ) -> Any:
-        before = RandomState(self._device)
         call = records.pop(number, None)
         can_reuse = call is not None and self._can_reuse(module, call, inputs)
         if call is not None:
             self._count_miss(module, not can_reuse)
+            self.has_recomputed |= self._is_real and not self._has_new_batch and not can_reuse
+        before = None if call is not None and can_reuse and call.draws is None else RandomState(self._device)
         if call is not None and can_reuse:
-            if before == call.draws[0]:
+            if call.draws is not None and before == call.draws[0]:
                 call.draws[1].restore()
             output = call.original
             self.reused_seconds += call.seconds if self._is_real else 0.0
         else:
             call = None  # which frees its graph
+            assert before is not None
             output, call = self._record(module, arguments, inputs, compute, before)
             if call is None:
                 return output
@@ -263,7 +269,7 @@ class ModuleOutputs:
         if self._is_real:
             call.original = call.state = None
             return output
-        sources = [*list_differentiable(arguments), *(each for each in module.parameters() if each.requires_grad)]
+        sources = [each for each in (*inputs, *parameters) if isinstance(each, Tensor) and each.requires_grad]
         copied = copy_value(call.output) if module in self._overwritten else call.output
         return make_stand_in(copied, sources, self._prepare_recomputation(compute, before))
 
@@ -309,7 +315,8 @@ class ModuleOutputs:
         kept = map_tensors(lambda each: each.detach().requires_grad_(each.requires_grad), output)
         if module in self._overwritten:
             kept = copy_value(kept)
-        draws = (before, RandomState(self._device))
+        after = RandomState(self._device)
+        draws = None if after == before else (before, after)
         call = _Call(copies, kept, _count_writes(list_leaves(kept)), draws, self._read_attributes(module), seconds)
         # An input with a graph belongs to this iteration, and a later one builds another graph.
         if self._precedes_real and not list_differentiable(arguments):
@@ -332,15 +339,16 @@ class ModuleOutputs:
             self._causes[module] = cause
         return output
 
-    def _prepare_recomputation(self, compute: Callable[[], Any], draws: RandomState) -> Callable[[], Any]:
+    def _prepare_recomputation(self, compute: Callable[[], Any], draws: RandomState | None) -> Callable[[], Any]:
         """Return a function that makes a call later, with the present random numbers and precision."""
         kind = self._device.type
         autocast = partial(torch.autocast, kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind))
 
         def compute_again() -> Any:
             with ExitStack() as stack:
-                stack.callback(RandomState(self._device).restore)
-                draws.restore()
+                if draws is not None:
+                    stack.callback(RandomState(self._device).restore)
+                    draws.restore()
                 stack.enter_context(autocast())
                 return compute()
 

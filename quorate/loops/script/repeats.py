@@ -134,7 +134,9 @@ class Repeats:
 
     def _list_other_leaves(self, nodes: Sequence[Any]) -> list[Tensor]:
         """Return the leaves that are not the loop's parameters. The script may need their gradients at once."""
-        own = {*self._model.parameters(), *(each for one in self._optimizers for each in list_parameters(one))}
+        own = {each for one in self._optimizers for each in list_parameters(one)}
+        leaves = [each.variable for each in nodes if hasattr(each, "variable") and each.variable not in own]
+        if leaves:
+            own.update(self._model.parameters())
         is_sharded = any(type(each) is not nn.Parameter for each in own)  # FSDP2 computes with whole copies
-        leaves = (each.variable for each in nodes if hasattr(each, "variable"))
         return [each for each in leaves if each not in own and not (is_sharded and isinstance(each, nn.Parameter))]

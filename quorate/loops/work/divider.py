@@ -61,6 +61,7 @@ class Divider:
         self._check: StepCheck | None = None
         self._batch = HeldBatch(self.repeats.device)
         self._inner_batch = HeldBatch(self.repeats.device)
+        self._next_draws: RandomState | None = None  # which repeats of the last step's batch must not set back
         self._items: Any = None
         self._start = 0  # the script's count for the first item of the pass
         self._made = 0  # the steps before the present one
@@ -140,7 +141,7 @@ class Divider:
             self._check = None  # the others may not have left, so it is repeated in the next step
             self._watch.end_iteration()
             self._end_step(self.turn.position)
-        self._items = None
+        self._items = self._next_draws = None
         self._made = self._script.clock.made
         self._leave_plan()
         self._gradients.is_deferred = False
@@ -217,8 +218,22 @@ class Divider:
         self.step = step
         self.part = part
         self.turns = deque(self._plan_turns(step, part))
+        if part.number and self._takes_batches_late:
+            self.turns = deque(turns.plan_late_turns(step, part))
+            self._next_draws = RandomState(self.repeats.device)
         self._cover(part.factor * len(step[part.number :: part.parts]), len(step))
         self._gradients.is_partial = True
+
+    @property
+    def _takes_batches_late(self) -> bool:
+        """Whether an early batch would cost a second forward pass, and the step may begin with the last step's.
+
+        It must not if the script counts its batches for a divisor, or if all workers must compute at the same time.
+        """
+        shape = self.shape
+        is_possible = shape.holds_batches and not (shape.postpones or self.divisor.exists or self._is_first_of_pass)
+        has_batch = (self._inner_batch if shape.inner else self._batch).is_held and self._check is None
+        return self.repeats.outputs.has_recomputed and is_possible and has_batch
 
     def _find_part(self, items: int) -> Part:
         place = self._place
@@ -283,6 +298,9 @@ class Divider:
         role = turn.role
         check = self._check
         if role.begins_span:
+            if self._next_draws is not None:
+                self._next_draws.restore()
+                self._next_draws = None
             if check is not None:
                 check.seed_generators(turn.source)
             item = take()

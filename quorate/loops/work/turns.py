@@ -12,7 +12,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from quorate.loops.script.clock import Place
-from quorate.loops.script.repeats import Role
+from quorate.loops.script.repeats import REPEAT, Role
 
 
 class Pick(NamedTuple):
@@ -80,6 +80,12 @@ def plan_turns(step: range, part: Part, holds_batches: bool = True, postpones: b
         waits = postpones and place < part.parts - 1 and position < step[-1]
         turns.append(Turn(position, source, Role(position in own, begins_span, position < source, waits)))
     return turns
+
+
+def plan_late_turns(step: range, part: Part) -> list[Turn]:
+    """Return turns in which a process gets each batch only at its own index, and repeats the one before until then."""
+    own = step[part.number :: part.parts]
+    return [Turn(each, each, Role() if each in own else REPEAT) for each in step]
 
 
 def plan_without_repeats(step: range, part: Part) -> list[Turn]:

@@ -6,7 +6,7 @@ import io
 import json
 import os
 import warnings
-from contextlib import redirect_stderr
+from contextlib import nullcontext, redirect_stderr
 from functools import partial
 from itertools import pairwise
 from math import ceil
@@ -24,6 +24,7 @@ from quorate.programs.auto_choice.handover import HandoverNode
 from tests.integrations.launch import run_cases
 from tests.loops.transports import gather, join
 from tests.loops.work.accumulating_scripts import (
+    INPUTS,
     Habits,
     Run,
     require_one_machines_model,
@@ -204,6 +205,32 @@ def case_a_gradient_that_depends_on_earlier_batches_is_found_or_declared(folder)
         require_one_machines_model(run_text(text), run)
         assert ("runs the forward passes of all micro-batches" in log) == (not settings), log
         assert len(run.batches) < 60
+
+
+def case_modules_that_a_script_chains_run_once_for_each_own_batch(folder):
+    def train(distribute, split, split_step):
+        torch.manual_seed(0)
+        model = torch.nn.ModuleList([torch.nn.Linear(8, 8), torch.nn.Linear(8, 1)]).double()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        calls = []
+        drawn = set()
+        model[1].register_forward_pre_hook(lambda *_: calls.append(None))
+        with distribute(model, optimizer):
+            for index, rows in split(enumerate(list(torch.arange(180).split(1 if split_step is None else 6)))):
+                for row in [rows] if split_step is None else split_step(rows):
+                    model[1](model[0](INPUTS[row]).tanh()).square().mean().backward()
+                if split_step is not None or index % 6 == 5:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    drawn.add(torch.rand(()).item())
+        assert len(drawn) == 30
+        return torch.nn.utils.parameters_to_vector(model.parameters()), len(calls)
+
+    join()
+    for inner, plain_inner in [(None, None), (quorate.split_step, iter)]:
+        weights, calls = train(EXACT, quorate.split_work, inner)
+        torch.testing.assert_close(weights, train(lambda *_: nullcontext(), iter, plain_inner)[0])
+        assert calls <= 14 + 28 * ceil(6 / dist.get_world_size()), calls
 
 
 def case_the_summary_has_the_facts_and_each_can_be_given(folder):

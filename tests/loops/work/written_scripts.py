@@ -59,6 +59,7 @@ LOSSES = {
         2,
         "loss = cross_entropy(model.head(model.body(text) * (1 + index % 3)), target)\nbackward(loss / count)",
     ),
+    "chained modules": (3, "loss = cross_entropy(model.head(model.body(text)), target)\nbackward(loss / count)"),
     "by index": (3, "loss = cross_entropy(model(text)['logits'], target)\nbackward(loss * [1, 1, 0.1][index % 3])"),
     "by tokens": (
         3,
