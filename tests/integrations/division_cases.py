@@ -39,6 +39,7 @@ class Tagger(lightning.LightningModule):
     """It divides its loss by the tokens of the whole step if it is told them, as a language model does."""
 
     accepts_loss_kwargs = True
+    main_input_name = "labels"
 
     def __init__(self):
         super().__init__()
@@ -51,6 +52,9 @@ class Tagger(lightning.LightningModule):
         total = functional.cross_entropy(self.linear(inputs).flatten(0, 1), labels.flatten(), reduction="sum")
         total.register_hook(lambda _: self.rows.append(len(inputs)))  # which a repeat does not call
         return {"loss": total / (labels.numel() if num_items_in_batch is None else num_items_in_batch)}
+
+    def num_parameters(self, exclude_embeddings):
+        return 36
 
     def training_step(self, batch):
         return self(**batch)["loss"]
@@ -75,6 +79,7 @@ def fit_trainer(folder, settings=None, data=ROWS, counts_tokens=True, **options)
         distribute(trainer, split_work=True, **settings)
     model.loss = trainer.train().training_loss
     model.events.append((trainer.state.global_step, trainer.state.epoch))
+    model.counts = (trainer.state.num_input_tokens_seen, trainer.state.total_flos)
     return model
 
 
@@ -108,7 +113,7 @@ def fit_accelerate(folder, settings=None):
 
 
 SCRIPTS = {
-    "trainer": fit_trainer,
+    "trainer": partial(fit_trainer, include_num_input_tokens_seen="all"),
     "trainer with means": partial(fit_trainer, counts_tokens=False),
     "trainer with own tokens": partial(fit_trainer, average_tokens_across_devices=False, gradient_accumulation_steps=2),
     "trainer with a stream": partial(fit_trainer, data=Stream(), max_steps=12),
@@ -148,8 +153,11 @@ def case_a_link_that_gains_nothing_gives_one_machines_model(folder):
         assert torch.allclose(get_weights(model), get_weights(PLAIN[name]), atol=1e-5), name
 
 
-def case_with_unequal_shares_each_process_has_one_machines_loss(folder):
-    assert fit_trainer(folder, EXACT).loss == pytest.approx(PLAIN["trainer"].loss, rel=1e-4)
+def case_with_unequal_shares_each_process_has_one_machines_loss_tokens_and_operations(folder):
+    model = SCRIPTS["trainer"](folder, EXACT)
+    assert model.loss == pytest.approx(PLAIN["trainer"].loss, rel=1e-4)
+    assert model.counts == pytest.approx(PLAIN["trainer"].counts)
+    assert min(model.counts) > 0
 
 
 def case_cut_batches_give_one_machines_model(folder):

@@ -129,11 +129,13 @@ class Rendezvous:
     def sit_out(self) -> None:
         """Pass the step as one whose update the script has left out."""
         (loop,) = self._loops
+        self._script.between_passes.close()  # since a merge must reach the worker's own weights
         loop.training.laggards.sits_out = True
         with self.time_communication():
             loop.exchange_nothing(is_scaled=False)
             loop.finish_step()
         loop.training.laggards.sits_out = False
+        self._script.mark_weights()
 
     def synchronize(self, is_last: bool = False, reason: str = "`loop.synchronize()`") -> bool:
         """Give all workers the same model, and return True, if all call this.

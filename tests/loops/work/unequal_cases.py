@@ -62,6 +62,22 @@ def case_a_slow_worker_sits_out_steps_but_misses_no_event(folder):
         assert 0.9 * plain.decayed**excess < results[0].decayed < 1.1 * plain.decayed, results
 
 
+def case_a_slow_worker_validates_and_saves_the_common_model_in_the_steps_that_it_sits_out(folder):
+    seen = []
+    with with_speeds([4, 1, 1]) as (pause, read_output):
+        run = Noise(join(), 100, pause)
+        with distribute(run.model, run.optimizer):
+            for step in quorate.split_work(range(100)):
+                if step % 13 == 0:
+                    seen.append(run.model.eval()[0].sum().item())
+                    run.model.train()
+                run.step()
+                if step % 11 == 0:
+                    seen.append(run.model.state_dict()["0"].sum().item())
+    assert "don't wait for rank 0" in read_output(), read_output()
+    assert gather(seen) == [seen] * 3
+
+
 def case_the_scripts_own_collectives_meet_and_a_checkpoint_resumes(folder):
     def train(run, first, last):
         with distribute(run.model, run.optimizer) as loop:
