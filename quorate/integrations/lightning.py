@@ -51,7 +51,7 @@ def _count_training_steps(trainer: Trainer) -> float:
     kind = callbacks.StochasticWeightAveraging
     has_extra_epoch = any(isinstance(each, kind) for each in trainer.callbacks) and trainer.max_steps < 0
     if has_extra_epoch and kind.pl_module_contains_batch_norm(trainer.lightning_module):
-        return steps - steps // trainer.max_epochs
+        return steps - steps // int(trainer.max_epochs)
     return steps
 
 
@@ -234,11 +234,11 @@ class QuorateStrategy(ShardingStrategy):
             self.on_train_end()
             for optimizer in self.optimizers:
                 optimizer.param_groups[0].pop(PROGRAM_KEY, None)
-            self.loop = self._training.enter_context(
-                distributed(self.lightning_module, self.optimizers, timeout=self._timeout_seconds)
-            )
-            self.loop._script.may_repeat_data = False  # this epoch trains nothing, so equal batches do no harm
-            self.loop._script.same_batch_remedy = ""
+            context = distributed(self.lightning_module, self.optimizers, timeout=self._timeout_seconds)
+            loop: Any = self._training.enter_context(context)
+            loop._script.may_repeat_data = False  # this epoch trains nothing, so equal batches do no harm
+            loop._script.same_batch_remedy = ""
+            self.loop = loop
 
     def on_train_end(self) -> None:
         """End the program, which leaves the same model on all workers."""

@@ -167,10 +167,9 @@ with distribute(model, optimizer):
 class Run:
     """A training whose gradients are noise."""
 
-    def __init__(self, rank, pause):
+    def __init__(self, pause):
         self.model = nn.Linear(64, 1)
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
-        self._noise = torch.Generator().manual_seed(rank)
         self._pause = pause
         self._computed = []
         self.iterations = 0
@@ -181,7 +180,7 @@ class Run:
         self.validations = []
 
     def backward(self, batch):
-        loss = self.model(torch.randn(64, generator=self._noise))
+        loss = self.model(torch.randn(64))
         loss.register_hook(lambda _: self._computed.append(batch))  # which a repeat does not call
         loss.backward()
 
@@ -199,7 +198,7 @@ def run_script(habits, rank=0, distribute=None, pause=lambda: None):
     text = habits.write()
     file = f"drawn-{hash(habits)}.py"
     linecache.cache[file] = (len(text), None, text.splitlines(keepends=True), file)
-    run = Run(rank, pause)
+    run = Run(pause)
     names = globals() | {"run": run, "model": run.model, "optimizer": run.optimizer, "rank": rank}
     names["split"] = iter if distribute is None else quorate.split_work
     names["distribute"] = distribute or (lambda *_: nullcontext())
