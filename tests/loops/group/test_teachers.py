@@ -20,8 +20,9 @@ from tests.loops.group.ranks import run_ranks
 LOCAL = partial(local_sgd, period=partial(every, tau=8))
 
 
-def prepare(node):
+def prepare(node, offset=0.0):
     model = nn.Sequential(nn.Linear(5, 4), nn.Linear(4, 3))
+    model[0].bias.detach().add_(offset)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     generator = torch.Generator().manual_seed(node.rank)
 
@@ -80,9 +81,7 @@ def test_a_moving_average_ends_as_the_mean_of_the_ranks(keep, first_step):
 
 def test_ranks_that_were_built_with_different_weights_end_with_the_average_of_rank_0():
     def script(node):
-        model, step, loop = prepare(node)
-        model_weights = next(model.parameters()).detach()
-        model_weights += 0.01 * node.rank
+        model, step, loop = prepare(node, offset=0.01 * node.rank)
         teacher, list_tensors = keep_module(model)
         with loop:
             for _ in range(21):
