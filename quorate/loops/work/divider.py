@@ -18,7 +18,7 @@ from quorate.core.prng import Rand
 from quorate.loops.script.backward import find_caller, watch_backward
 from quorate.loops.script.clock import Place
 from quorate.loops.script.repeats import REPEAT, HeldBatch, Repeats, Role
-from quorate.loops.script.sharding import reduce_next_gradients
+from quorate.loops.script.sharding import reduce_next_gradients, reshard
 from quorate.loops.step.gradients import Gradients
 from quorate.loops.step.transport import Processes
 from quorate.loops.step.watched import WatchedScript
@@ -512,6 +512,8 @@ class Divider:
         """Note that an optimizer's gradients are complete, and are about to be exchanged."""
         if self._script.repeated_steps.is_open:
             return
+        if self.step and self._processes.shards > 1:  # FSDP2 would keep a repeat's whole weights beyond the update
+            reshard(self._script.model)
         self._watch.exchanged.add(number)
         if number == 0:  # the program may seed the generators for its next steps
             self._close_check()
