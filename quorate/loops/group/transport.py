@@ -137,7 +137,7 @@ class GroupTransport:
         self.exchanges_gradients = not self._traits.steps_locally
         self.extrapolates = self._traits.has_outer_state
         self.may_average = self._traits.equal_replicas or self._traits.chooses_strategy
-        self._teachers = Teachers(script.model)
+        self._teachers = Teachers(script.model) if self.steps_locally else None
         self._streams = ExitStack()
         self._has_begun = False
         self.synchronised_at = time.monotonic()
@@ -320,7 +320,7 @@ class GroupTransport:
             self._script.clock.outlook.work = max(0, self._last_step - steps)
         if self._script.division.is_alone != self._script.division.gains_nothing:
             self._change_division()
-        if self.steps_locally:
+        if self._teachers is not None:
             self._teachers.end_step()
         may_meet = not (is_late or first.training.is_uneven or self.passes.is_meeting)
         if self.steps_locally and steps == self._last_step and may_meet:
@@ -349,7 +349,7 @@ class GroupTransport:
             warning = self.passes.meet_at_end()
             all_save = self._compare_at_end()
             self.common.average(is_last=True)
-            if self.steps_locally:
+            if self._teachers is not None:
                 self._teachers.average(
                     self.model.replicas, 1 / self.processes.workers if self.weight is None else self.weight
                 )

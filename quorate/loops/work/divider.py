@@ -217,10 +217,11 @@ class Divider:
             self.share = len(step[part.number :: part.parts]) / len(step)
         self.step = step
         self.part = part
-        self.turns = deque(self._plan_turns(step, part))
         if part.number and self._takes_batches_late:
             self.turns = deque(turns.plan_late_turns(step, part))
             self._next_draws = RandomState(self.repeats.device)
+        else:
+            self.turns = deque(self._plan_turns(step, part))
         self._cover(part.factor * len(step[part.number :: part.parts]), len(step))
         self._gradients.is_partial = True
 
