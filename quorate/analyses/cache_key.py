@@ -134,7 +134,7 @@ def compute_keys(recipes: Sequence[Recipe], data: Path | None, *more: Any, task:
 
 def _digest_setup(setup: _Setup, task: Any = None) -> tuple[str, str]:
     """Hash a task and the user's components; return (digest, ""), or (random digest, reason) if that is impossible."""
-    before, threads, stale = global_generators.states(), torch.get_num_threads(), list_stale()
+    before, threads, stale = global_generators.RandomState(), torch.get_num_threads(), list_stale()
     torch.set_num_threads(1)  # the last bits of sums depend on it
     try:
         with track_inputs(), record_files("") as loaded:
@@ -151,7 +151,7 @@ def _digest_setup(setup: _Setup, task: Any = None) -> tuple[str, str]:
     except Unidentified as error:
         return os.urandom(16).hex(), str(error)
     finally:
-        global_generators.restore(before)
+        before.restore()
         torch.set_num_threads(threads)
     remember_files(digest, files)
     remember_loaded(digest, loaded)

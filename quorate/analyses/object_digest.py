@@ -32,7 +32,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.analyses.used_files import record_file
-from quorate.core.global_generators import restore, states
+from quorate.core.global_generators import RandomState
 from quorate.core.library_files import is_library_file
 from quorate.core.torch_internals import HOOK_TABLE
 from quorate.core.user_modules import find_user_file
@@ -341,14 +341,14 @@ def _import_user_modules(steps: Sequence[dis.Instruction], package: str | None) 
     for number, step in enumerate(steps):
         if step.opname != "IMPORT_NAME":
             continue
-        level, members, before = steps[number - 2].argval, steps[number - 1].argval, states()
+        level, members, before = steps[number - 2].argval, steps[number - 1].argval, RandomState()
         with suppress(Exception, SystemExit):  # the statement may be optional; if not, the run reports the error
             name = importlib.util.resolve_name("." * level + step.argval, package)
             top = name.partition(".")[0]
             if top == "__main__" or _is_user_package(top):
                 __import__(name, fromlist=members)
                 found |= {name: sys.modules[name], top: sys.modules[top]}
-        restore(before)
+        before.restore()
     return found
 
 

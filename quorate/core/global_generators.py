@@ -21,26 +21,11 @@ import torch
 Drawn = Callable[[], bool]
 """Returns whether random numbers have been drawn since the generators were seeded."""
 
-_after = dict[str, tuple[Any, ...]]()
-"""The generator states after each module's import, by module name."""
-
-
-def states() -> tuple[Any, ...]:
-    """Return the states of the generators of torch, NumPy and Python."""
-    return torch.get_rng_state(), np.random.get_state(), random.getstate()
-
-
-def restore(before: tuple[Any, ...]) -> None:
-    """Set the generators to states that `states` has returned."""
-    torch.set_rng_state(before[0])
-    np.random.set_state(before[1])
-    random.setstate(before[2])
-
 
 class RandomState:
     """The present states of the generators of torch, NumPy and Python, and of a device's."""
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device | str = "cpu") -> None:
         self._generators = _torch_generators(device)
         self._of_torch = [each.get_state() for each in self._generators]
         self._of_numpy: Any = np.random.get_state()
@@ -57,6 +42,10 @@ class RandomState:
             each.set_state(state)
         np.random.set_state(self._of_numpy)
         random.setstate(self._of_python)
+
+
+_after: dict[str, RandomState] = {}
+"""The generator states after each module's import, by module name."""
 
 
 @contextmanager
@@ -84,14 +73,14 @@ def seed_temporarily(seed: int, device: torch.device | str) -> Iterator[Drawn]:
 @contextmanager
 def seed_all_temporarily(seed: int) -> Iterator[None]:
     """Seed the generators of torch, NumPy and Python with a 32-bit seed, and restore them on exit."""
-    before = states()
+    before = RandomState()
     try:
         with seed_temporarily(seed, "cuda" if torch.cuda.is_available() else "cpu"):
             np.random.seed(seed)
             random.seed(seed)
             yield
     finally:
-        restore(before)
+        before.restore()
 
 
 def set_seed(seed: int, device: torch.device | str) -> None:
@@ -128,26 +117,26 @@ def _torch_generators(device: torch.device | str) -> list[torch.Generator | _Mps
 @contextmanager
 def seed_for_import(module: str) -> Iterator[None]:
     """Seed the generators while a module is imported, record their final states, and restore the previous ones."""
-    before = states()
+    before = RandomState()
     torch.default_generator.manual_seed(0)
     np.random.seed(0)
     random.seed(0)
     try:
         yield
-        _after[module] = states()
+        _after[module] = RandomState()
     finally:
-        restore(before)
+        before.restore()
 
 
 @contextmanager
 def after_import(function: Any) -> Iterator[None]:
     """Within the context, set the generators to their states just after the function's module was imported."""
     held = _after.get(str(getattr(function, "__module__", "")))
-    before = states()
+    before = RandomState()
     if held is not None:
-        restore(held)
+        held.restore()
     try:
         yield
     finally:
         if held is not None:
-            restore(before)
+            before.restore()

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 import numpy as np
 import torch
 
-from quorate.core.global_generators import restore, seed_temporarily, states
+from quorate.core.global_generators import RandomState, seed_temporarily
 from quorate.core.torch_internals import TWISTER_WORDS, set_twister_words
 
 REPEATABLE = "QUORATE_REPEATABLE"
@@ -29,7 +29,7 @@ def randomize_generators() -> Iterator[None]:
     if torch.backends.mps.is_available():
         devices.append("mps")
     with ExitStack() as stack:
-        stack.callback(restore, states())
+        stack.callback(RandomState().restore)
         for device in devices:
             stack.enter_context(seed_temporarily(secrets.randbits(64), device))
         set_twister_words(torch.default_generator, torch.from_numpy(_draw_words()))

@@ -55,7 +55,7 @@ def try_miniatures[Found](
 @contextlib.contextmanager
 def _isolate() -> Iterator[None]:
     """Keep steps from printing, from being compiled for each new shape, and from using up random numbers."""
-    before = global_generators.states()
+    before = global_generators.RandomState()
     try:
         with (
             warnings.catch_warnings(action="ignore"),
@@ -66,7 +66,7 @@ def _isolate() -> Iterator[None]:
         ):
             yield
     finally:
-        global_generators.restore(before)
+        before.restore()
 
 
 class Twin:

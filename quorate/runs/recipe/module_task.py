@@ -55,11 +55,11 @@ def make_task(
         test = convert_to_data(_normalize_data(test_data, "test_data"), "test", notes)
     found: Mapping[str, Callable[[Tensor, Tensor], float]] = {"accuracy": accuracy}  # left out if the loss has none
     if loss is None:
-        before = global_generators.states()
+        before = global_generators.RandomState()
         try:
             loss, name, reason, found = guess_loss(build_model(build), train)
         finally:
-            global_generators.restore(before)
+            before.restore()
         notes.append(f"the loss is {name}, because {reason}; `loss=` sets another")
     if isinstance(model, nn.Module):
         start = "current weights" if not any(map(is_lazy, model.parameters())) else "weights, once they are initialized"

@@ -23,7 +23,7 @@ from torch.utils.data import (
 )
 
 from quorate.core.errors import DataError
-from quorate.core.global_generators import restore, states
+from quorate.core.global_generators import RandomState
 from quorate.tasks.data import Data
 from quorate.tasks.data.rows import collate_samples
 from quorate.tasks.data.samples import Samples, WrongType, inputs_and_targets
@@ -174,7 +174,7 @@ def _read_form(loader: DataLoader[Any], what: str) -> DataForm:
 
 def _has_targets(dataset: Any, collate: Callable[[list[Any]], Any]) -> bool:
     """Return whether the first sample collates to a batch with targets; True if it can't be read, which fails later."""
-    before = states()
+    before = RandomState()
     try:
         try:
             sample = dataset[0]
@@ -186,4 +186,4 @@ def _has_targets(dataset: Any, collate: Callable[[list[Any]], Any]) -> bool:
     except (DataError, TypeError, ValueError):  # torch's own collate function knows only some types
         return False
     finally:
-        restore(before)
+        before.restore()
