@@ -49,6 +49,8 @@ class Division:
     """Whether a batch may be cut into its rows."""
     is_given: bool = False
     """Whether the script has divided its batch among its processes by itself."""
+    is_doubted: bool = False
+    """Whether any process `has_doubt`; the transport sets it on all of them in the same step."""
     node_size: float = 1
     """The processes of a typical worker that could average their gradients; the transport sets it."""
     is_alone: bool = False
@@ -67,6 +69,8 @@ class Division:
     """The time that a whole step would take this process, by the divided ones; 0 if it is unknown."""
     seconds_without_warm_up: float = 0.0
     """The time that the first step would take at the speed of its later micro-batches; 0 if it has only one."""
+    has_doubt: bool = False
+    """Whether this process wants the workers to compare a divided step again."""
 
     # The program sets these:
     parts: float = 0.0

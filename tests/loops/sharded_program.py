@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from tests.loops.guest_program import OUTER, warns
+from tests.loops.guest_program import OUTER
 from tests.programs.plain_streaming import train_plainly
 
 STEPS = 8
@@ -121,8 +121,10 @@ def main():
         torch.testing.assert_close(assemble(model), expected, atol=0, rtol=0)
 
     model, optimizer = create(mesh)
-    with warns("lacks the outer momentum"), quorate.distributed(model, optimizer, "diloco", period=3):
+    refusal = pytest.raises(QuorateError, match="lacks the outer momentum")
+    with refusal, quorate.distributed(model, optimizer, "diloco", period=3):
         copy.deepcopy(optimizer.state_dict())
+        train(model, optimizer, range(1))
     model, optimizer = create(mesh)
     with quorate.distributed(model, optimizer, "local_sgd", period=3, codec="int8"):
         copy.deepcopy(optimizer.state_dict())

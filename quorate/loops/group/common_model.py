@@ -173,9 +173,7 @@ class GroupModel:
         loop = self._loops[number]
         exact: dict[Tensor, Tensor] = {}
         if loop.training.average is not None and loop.training.average.is_mean:
-            # Only the program can shorten stretched steps, and the script has been warned of those.
-            written = self._script.writes[number].written if loop.training.factors.stretch == 1 else ()
-            for names in self._model.everyone.gather_json(sorted(written)):
+            for names in self._model.everyone.gather_json(sorted(self._script.writes[number].written)):
                 new = [loop.trained[name] for name in names if loop.trained[name] not in exact]
                 exact |= {each: get_local(each).to("cpu", copy=True) for each in new}
         loop.average_by_program()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from torch.nn import functional
+
 from quorate.core.errors import QuorateError
 from quorate.loops.group.common_draws import CommonDraws
 from quorate.loops.group.program_adapter import LoopTraining
@@ -29,11 +31,15 @@ class EqualReplicas:
         self._has_followers = False
 
     def compare_rates(self) -> None:
-        """Compare the learning rates now."""
+        """Compare the learning rates now. Any doubt about a divided step travels with them."""
         rates = self._training.rates
+        division = self._training.data.division
         node = self.replicas.node
         with self._training.time_program():
-            rates.compare(node._gather_numbers(rates.write()), node.rank)
+            has_doubt = division.divided_steps > 0 and any(self._training.nodes.gather_shards(division.has_doubt))
+            rows = node._gather_numbers(functional.pad(rates.write(), (0, 1), value=float(has_doubt)))
+            rates.compare(rows[:, :-1].unbind(), node.rank)
+            division.is_doubted |= bool(rows[:, -1].any()) and not rates.absent  # all must take part in a comparison
 
     def compare_if_due(
         self, view: ParametersView, step: int, have_all_met: bool, is_exchanging: bool, is_averaged: bool

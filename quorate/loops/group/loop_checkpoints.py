@@ -102,11 +102,13 @@ class LoopCheckpoints:
         for loop in self._loops:
             if self._is_worth_keeping(loop):
                 self._hand_over(loop)
+
+    def require_whole_saves(self) -> None:
+        """Raise before a step if the checkpoints so far could not continue the training."""
         if self._was_saved and not self._was_asked:
-            warn(
-                self._everyone,
-                "with a sharded model, `optimizer.state_dict()` lacks the outer momentum, so a resumed run loses it;"
-                " save `loop.state_dict()` of each process, too",
+            raise QuorateError(
+                "with a sharded model, `optimizer.state_dict()` lacks the outer momentum, which a resumed run needs",
+                "save `loop.state_dict()` of each process, too",
             )
 
     def _hand_over(self, loop: OptimizerLoop) -> None:

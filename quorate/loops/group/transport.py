@@ -389,6 +389,7 @@ class GroupTransport:
             absent = loop.training.rates.absent
             self.buffers.source = next((each for each in range(self.processes.workers) if each not in absent), 0)
         self.checkpoints.drop_pending()
+        self.checkpoints.require_whole_saves()
         if not self._has_begun:
             self._has_begun = True
             self.checkpoints.begin_training()

@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from quorate.core import torch_internals as internals
 from quorate.core.global_generators import RandomState
 from quorate.loops.script.hooks import SharedPatch
+from quorate.loops.script.module_state import ModuleState, count_batches
 from quorate.loops.script.side_effects import SideEffects
 from quorate.loops.script.stand_ins import list_differentiable, make_stand_in
 from quorate.loops.script.values import are_equal, copy_leaf, copy_value, list_leaves, map_tensors
@@ -142,6 +143,7 @@ class ModuleOutputs:
         self._iteration = 0
         self._series: dict[Hashable, _Series] = {}
         self._attributes: dict[nn.Module, list[tuple[nn.Module, str]] | None] = {}  # see `SideEffects`
+        self._batches: dict[tuple[nn.Module, bool], dict[nn.Module, int]] = {}  # see `ModuleState`; by the mode
         self._overwritten: set[nn.Module] = set()  # whose outputs the script changes in place
         self._causes: dict[nn.Module, str] = {}  # why some can't be recorded
         self._misses: dict[nn.Module, int] = {}  # the last repeats in a row that had to compute an output
@@ -151,10 +153,14 @@ class ModuleOutputs:
         self.is_open = False
         """Whether the script's own code of an iteration is running."""
         self.is_recording = False
+        self.ignores_state = False
+        """Whether a call is answered from memory even if it changes a counter or a buffer."""
         self.repeats_batches = False
         """Whether a loader that the script reads by itself gives the last batch again in a repeat."""
         self.has_collectives = False
         """Whether a module has made a collective call."""
+        self.has_other_inputs = False
+        """Whether a call of the present iteration has had other inputs than the recorded one."""
         self.has_recomputed = False
         """Whether a real iteration has had to make a call again, as that of a module whose input has a graph."""
         self.reused_seconds = 0.0
@@ -179,6 +185,7 @@ class ModuleOutputs:
         self._is_real = is_real
         self._precedes_real = precedes_real
         self._has_new_batch = has_new_batch
+        self.has_other_inputs = False
         oldest = self._iteration - _LONGEST_GAP
         self._series = {key: each for key, each in self._series.items() if each.iteration >= oldest}
 
@@ -253,8 +260,13 @@ class ModuleOutputs:
         if call is not None:
             self._count_miss(module, not can_reuse)
             self.has_recomputed |= self._is_real and not self._has_new_batch and not can_reuse
+        mode = (module, module.training)
+        if can_reuse and mode not in self._batches:
+            can_reuse = False
+            compute = partial(self._watch_state, module, compute)
         before = None if call is not None and can_reuse and call.draws is None else RandomState(self._device)
         if call is not None and can_reuse:
+            count_batches(self._batches[mode])
             if call.draws is not None and before == call.draws[0]:
                 call.draws[1].restore()
             output = call.original
@@ -273,6 +285,18 @@ class ModuleOutputs:
         copied = copy_value(call.output) if module in self._overwritten else call.output
         return make_stand_in(copied, sources, self._prepare_recomputation(compute, before))
 
+    def _watch_state(self, module: nn.Module, compute: Callable[[], Any]) -> Any:
+        """Make a call that memory could answer, and learn whether later ones may be left out."""
+        if (module, module.training) in self._batches:  # a stand-in's backward pass makes it again
+            return compute()
+        state = ModuleState(module)
+        output = compute()
+        self._batches[module, module.training] = state.find_batches()
+        if state.has_changed() and not self.ignores_state:
+            self._attributes[module] = None
+            self._causes[module] = "changes a counter or a buffer in each call"
+        return output
+
     def _count_miss(self, module: nn.Module, is_miss: bool) -> None:
         """Note whether a call had to be made, and say so once that has cost the repeats some time."""
         if self._is_real or self._has_new_batch or self._misses.get(module) == _TOLD_MISSES:
@@ -284,6 +308,9 @@ class ModuleOutputs:
             self._log(f"every iteration runs the forward pass of `{name}`, which gains less, since it {cause}")
 
     def _can_reuse(self, module: nn.Module, call: _Call, inputs: list[Any]) -> bool:
+        if len(inputs) != len(call.inputs) or not all(map(are_equal, inputs, call.inputs)):
+            self.has_other_inputs = True
+            return False
         if _count_writes(list_leaves(call.output)) != call.writes:
             self._overwritten.add(module)
             return False
@@ -293,9 +320,7 @@ class ModuleOutputs:
             objects, writes = _list_state(module)
             if writes != call.state[1] or not _are_same(objects, call.state[0]):
                 return False
-        if not _are_same(self._read_attributes(module), call.attributes):
-            return False
-        return len(inputs) == len(call.inputs) and all(map(are_equal, inputs, call.inputs))
+        return _are_same(self._read_attributes(module), call.attributes)
 
     def _read_attributes(self, module: nn.Module) -> list[Any]:
         return [vars(owner).get(name) for owner, name in self._attributes[module] or ()]

@@ -1,4 +1,8 @@
-"""Notices a script's own writes to weights, which count as progress, and so may be shortened or extrapolated."""
+"""Notices a script's own writes to weights, which count as progress, and so may be shortened or extrapolated.
+
+A write that the script makes again and again, such as clamping, restores its constraint after each average. A single
+write would only reach the average in part, so it stops the run.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +12,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import count_writes, sum_magnitudes_of_each
 from quorate.loops.script.sharding import get_local, is_sharded
-from quorate.loops.script_warnings import warn_in_script
 
 _STEPS_BETWEEN_READS = 64  # of a result on a GPU, for which the host must wait
+_STEPS_TO_RECUR = 8  # a bound may not be reached in every step
 
 
 class _Comparison(NamedTuple):
@@ -49,7 +54,9 @@ class Writes:
         self._writes: dict[str, int] = {}
         self._unread: list[_Comparison] = []
         self._remembered = 0
-        self._has_warned = False
+        self._counted: set[str] = set()  # the parameters to which PyTorch has counted a write before the last step
+        self._recurring: set[str] = set()
+        self._single: dict[str, int] = {}  # the step after which each was changed, until that happens again
 
     def _list_parts(self) -> list[Tensor]:
         return [get_local(each) if is_sharded(each) else each for each in self._get_trained().values()]
@@ -82,8 +89,8 @@ class Writes:
         """Note the weights at the end of a step. The sums are taken only while a write could matter."""
         self._sums = None
         self._writes = {name: count_writes(each) for name, each in self._get_trained().items()}
-        self._reports_any_change = self._steps == 1 or (self._stretch != 1 and not self._has_warned)
-        if self._writes and (self._reports_any_change or (self._expects_swaps and not self._has_warned)):
+        self._reports_any_change = self._steps == 1 or self._stretch != 1 or bool(self._single)
+        if self._writes and (self._reports_any_change or self._expects_swaps):
             self._remembered += 1
             self._sums = self._compute_sums()
             # On a GPU, an operator for each parameter would slow down scripts that never write.
@@ -107,14 +114,18 @@ class Writes:
         self._writes = {}
 
     def compare(self, extrapolates: bool = False, is_last: bool = False) -> None:
-        """Warn once if the weights have changed since `remember`, and that change will not stay as it is."""
+        """Note the changes since `remember`, and raise a `QuorateError` if one will not stay as it is."""
         trained = self._get_trained()
         is_counted = {name: count_writes(trained[name]) != before for name, before in self._writes.items()}
         # Only the values tell a write from weights that were swapped in for a validation, and out again.
         self._has_counted_write |= any(is_counted.values())
         self._expects_swaps |= extrapolates or self._has_counted_write
+        if is_counted:
+            counted = set(filter(is_counted.get, is_counted))
+            self._recurring |= counted & self._counted
+            self._counted = counted
         for name in filter(is_counted.get, is_counted) if self._sums is None else ():
-            self._warn(name, self._steps, extrapolates)
+            self._note_change(name, self._steps, extrapolates)
             if is_last:
                 self.written.add(name)
         is_due = is_last or self._steps % _STEPS_BETWEEN_READS == 1
@@ -123,15 +134,19 @@ class Writes:
             self._unread.append(_Comparison(self._steps, list(trained), changes))
             is_due |= self._sums.is_cpu
         self.forget()
-        if not is_due or not self._unread:
-            return
+        if is_due and self._unread:
+            self._read_comparisons(extrapolates)
+        if not self._unread:
+            self._require_recurrence()
+
+    def _read_comparisons(self, extrapolates: bool) -> None:
         unread, self._unread = self._unread, []
         differ = iter(torch.cat([each.differ for each in unread]).tolist())
         for each in unread:
             for name in each.names:
                 if next(differ):
                     self.written.add(name)
-                    self._warn(name, each.step, extrapolates)
+                    self._note_change(name, each.step, extrapolates)
 
     def _find_changes(self, is_counted: list[bool]) -> Tensor:
         """Return whether each parameter has changed since `remember`, given whether PyTorch has counted a write."""
@@ -143,17 +158,24 @@ class Writes:
             differ &= torch.tensor(is_counted, device=differ.device)
         return differ
 
-    def _warn(self, name: str, step: int, extrapolates: bool) -> None:
-        if self._has_warned or (self._stretch == 1 and not extrapolates):
-            return
-        self._has_warned = True
-        effect = 'the outer optimizer takes for progress and extrapolates; use "local_sgd"'
-        if not extrapolates:
-            effect = (
-                f"streaming takes for progress and scales to {1 / self._stretch:.0%};"
-                ' use "streaming_sgd" without `lookahead` and `adaptive_rate`'
+    def _note_change(self, name: str, step: int, extrapolates: bool) -> None:
+        if extrapolates:
+            raise QuorateError(
+                f"`{name}` was changed outside the optimizer after step {step}, which the outer optimizer would take"
+                " for progress and extrapolate",
+                'use "auto" or "local_sgd"; in a process group, `load_state_dict` continues from other weights',
             )
-        warn_in_script(
-            f"`{name}` was changed outside the optimizer after step {step}, which {effect}, or, in a process group,"
-            " `load_state_dict` to continue from other weights"
-        )
+        if step - self._single.get(name, step) in range(1, _STEPS_TO_RECUR + 1):
+            self._recurring.add(name)
+        elif self._stretch != 1:
+            self._single.setdefault(name, step)
+
+    def _require_recurrence(self) -> None:
+        self._single = {name: step for name, step in self._single.items() if name not in self._recurring}
+        for name, step in self._single.items():
+            if self._steps >= step + _STEPS_TO_RECUR:
+                raise QuorateError(
+                    f"`{name}` was changed once outside the optimizer, after step {step}. A stream takes that for"
+                    " progress, and lets only a part of it reach the average",
+                    'in a process group, call `loop.synchronize()` just before the change; or use "synchronous_sgd"',
+                )

@@ -45,7 +45,6 @@ class Step:
         self._boosts = list(map(Boost, optimizers, behaviours))
         self._closures = list(map(EarlyClosures, optimizers))
         self._backward_passes = [-1] * len(optimizers)  # those of their last steps, if these were within one
-        self._has_partial_steps = False
         self._ends = StepEnds(len(optimizers))
         self._hooks: list[hooks.StepHooks] = []
         self._trials: GainTrials | None = None
@@ -176,20 +175,13 @@ class Step:
             )
 
     def _check_partial_step(self, number: int) -> None:
-        """Refuse an optimizer's second step within one backward pass, unless the workers only merge weights."""
+        """Refuse an optimizer's second step within one backward pass."""
         before = self._backward_passes[number]
         self._backward_passes[number] = get_backward_pass_id()
-        if before == -1 or before != self._backward_passes[number]:
-            return
-        problem = "the optimizer steps for each parameter during `backward()`"
-        remedy = "turn off its gradient release, and call `optimizer.step()` after `backward()`"
-        if self.transport.exchanges_gradients or self.script.clock.is_used:
-            raise QuorateError(f"{problem}, so the workers can't tell its steps apart", remedy)
-        if not self._has_partial_steps:
-            self._has_partial_steps = True
-            self.transport.processes.warn(
-                f"{problem}. Each of these calls counts as a step, also for `period` and `steps`; to count batches,"
-                f" {remedy}"
+        if before != -1 and before == self._backward_passes[number]:
+            raise QuorateError(
+                "the optimizer steps for each parameter during `backward()`, so the workers can't tell its steps apart",
+                "turn off its gradient release, and call `optimizer.step()` after `backward()`",
             )
 
     def skip_update(self, number: int, gain: float | None = None) -> None:

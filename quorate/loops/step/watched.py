@@ -292,7 +292,7 @@ class WatchedScript:
         self.writes[optimizer].forget()
 
     def check_writes(self, optimizer: int, is_last: bool = False) -> None:
-        """Warn of writes since an optimizer's last step; `is_last`: an average follows, and no update."""
+        """Check the writes since an optimizer's last step; `is_last`: an average follows, and no update."""
         self.uses.forget_swapped_weights()
         if self.loads.has_any(optimizer):
             self.writes[optimizer].forget()

@@ -25,7 +25,8 @@ from quorate.loops.step.watched import WatchedScript
 from quorate.loops.work import turns
 from quorate.loops.work.items import OrderedItems, PassItems
 from quorate.loops.work.own_divisor import OwnDivisor
-from quorate.loops.work.step_check import OUTSIDE, StepCheck, find_problem
+from quorate.loops.work.steadiness import Changes, Doubt, SpanLosses
+from quorate.loops.work.step_check import OUTSIDE, UNSTEADY, StepCheck, find_problem
 from quorate.loops.work.step_shape import COMMUNICATES, StepShape
 from quorate.loops.work.step_times import StepTimes
 from quorate.loops.work.step_watch import StepWatch
@@ -59,6 +60,8 @@ class Divider:
         self._watch = StepWatch(gradients, processes.count_collectives)
         self._times = StepTimes(processes.read_own_seconds)
         self._check: StepCheck | None = None
+        self._losses = SpanLosses()
+        self._doubt = Doubt()
         self._batch = HeldBatch(self.repeats.device)
         self._inner_batch = HeldBatch(self.repeats.device)
         self._next_draws: RandomState | None = None  # which repeats of the last step's batch must not set back
@@ -86,6 +89,7 @@ class Divider:
         self.repeats.start(stack)
         self.repeats.before_backward = self._prepare_backward
         outputs = self.repeats.outputs
+        outputs.ignores_state = self._script.given.reuse_outputs is True
         outputs.now = self._times.read
         outputs.before_call = lambda arguments: self._check.note_call(arguments) if self._check else None
         outputs.on_batch = lambda batch: self._check.note_batch(batch) if self._check else None
@@ -135,12 +139,15 @@ class Divider:
         """Release the items, and leave the script's further gradients as they are."""
         self._division.is_in_pass = False
         self.repeats.run_postponed()
-        self.repeats.end()
+        self._end_turn()
         self._close_check()
         if self._script.clock.made > self._made and self._watch.accumulated:  # the script has left right after a step
             self._check = None  # the others may not have left, so it is repeated in the next step
             self._watch.end_iteration()
             self._end_step(self.turn.position)
+        if self._watch.reads_early and self._watch.accumulated:  # the left-over micro-batches have made no step
+            for reads in self._gradients.reads:
+                reads.is_continued |= reads.is_exchanged
         self._items = self._next_draws = None
         self._made = self._script.clock.made
         self._leave_plan()
@@ -168,6 +175,9 @@ class Divider:
         outputs = self.repeats.outputs
         self._made = self._script.clock.made
         self._check = None
+        if division.is_doubted:
+            division.is_doubted = division.has_doubt = False
+            shape.check_again()
         self._leave_plan()
         self.share = 1 / division.pieces.total if division.is_given else 1.0
         if not self._watch.accumulated:
@@ -313,10 +323,16 @@ class Divider:
         else:
             item = batch.repeat()
         if check is not None:
-            check.begin_iteration(turn.position, item, role.is_real, role.begins_span)
+            check.begin_iteration(turn.position, item, role.is_real)
+        if self.step and turn.position != OUTSIDE and self.runs_all_iterations:
+            self._losses.begin_iteration(role.begins_span)
         self._watch.begin_micro_batch(self._division.is_observing)
         self.repeats.begin(role if self.runs_all_iterations else Role())
         return item
+
+    def _end_turn(self) -> None:
+        self.repeats.end()
+        self._losses.end_iteration(self.repeats.outputs.has_other_inputs)
 
     def _take_item(self, turn: Turn) -> Any:
         items = self._items
@@ -355,7 +371,7 @@ class Divider:
     def end_iteration(self, position: int) -> None:
         """End the iteration at a position."""
         watch = self._watch
-        self.repeats.end()
+        self._end_turn()
         watch.end_iteration()
         has_stepped = self._script.clock.made > self._made
         if has_stepped and self.turns and self._gradients.has_early_read and self._check is None:
@@ -384,9 +400,12 @@ class Divider:
         if was_observing and rows:
             self._times.end_whole_batch()
         shape.end_step(observed, self._start + position, is_expected, position + 1 == self._items.length, rows)
+        changes = self._losses.count_changes()
+        if self._check is None and self.step and shape.holds_batches and self._script.given.reuse_outputs is None:
+            self._follow_changes(changes)
         if self._check is not None:
             self._close_check()
-            problem = self._judge(self._check, position, observed.is_complete)
+            problem = self._judge(self._check, position, observed.is_complete, changes)
             shape.end_check(problem, observed.items, self._check.is_compared)
         elif division.pieces.total > 1 and not was_observing and not division.is_observing:
             self._times.end_step(self.share, self.repeats.outputs.reused_seconds, is_cut=bool(shape.rows))
@@ -395,14 +414,24 @@ class Divider:
             if shape.cadence or shape.inner or shape.rows:
                 division.pieces = division.pieces._replace(fixed_share=self._times.fixed_share)
 
-    def _judge(self, check: StepCheck, position: int, is_complete: bool) -> str | None:
+    def _follow_changes(self, changes: Changes) -> None:
+        """Take the changes of the loss in a divided step that is not compared."""
+        if self.are_all_dividing:
+            self._division.has_doubt = self._doubt.end_step(changes.total, self.part.parts)
+        elif not changes.are_steady:
+            self.shape.give_own_batches(UNSTEADY)
+
+    def _judge(self, check: StepCheck, position: int, is_complete: bool, changes: Changes) -> str | None:
         """Return the result of a check; all workers get the same one if they compare."""
         if not check.is_compared:
-            return check.find_own_problem()
+            return "" if changes.are_steady else UNSTEADY
         record = check.describe(self.divisor.present, self.part.parts)
         record |= {"shard": self._first_place.shard, "end": position, "is_complete": is_complete}
         record["has_repeated"] = self._script.given.reuse_outputs is None
+        record |= {"is_steady": changes.are_steady, "changes": changes.total}
         records = self._processes.gather(record | {"holds_batches": self.shape.holds_batches})
+        self._doubt.note_comparison(max(each["changes"] for each in records))
+        self._division.is_doubted = self._division.has_doubt = False
         if len({each["holds_batches"] for each in records}) > 1:  # the own check of some has failed
             self.shape.holds_batches = False
             return None
@@ -447,7 +476,7 @@ class Divider:
             self._gradients.is_deferred = self._script.repeated_steps.is_open
             if self._check is not None:
                 self._check.seed_generators(OUTSIDE - 1)
-                self._check.begin_iteration(OUTSIDE, None, is_real=True, begins_span=True)
+                self._check.begin_iteration(OUTSIDE, None, is_real=True)
 
     def _run_inner_loop(self, micro_batches: Sequence[Any]) -> Iterator[Any]:
         shape = self.shape
@@ -471,7 +500,7 @@ class Divider:
             self._gradients.is_deferred = turn is not planned[-1] and not self._division.is_observing
             made = self._script.clock.made
             yield item
-            self.repeats.end()
+            self._end_turn()
             if turn is not planned[-1]:
                 watch.end_micro_batch()
                 watch.observed.has_inner_steps |= self._script.clock.made > made
@@ -483,12 +512,10 @@ class Divider:
             self._script.repeated_steps.show_gradients()
             return
         role = self.repeats.role
-        check = self._check if self._division.is_in_pass else None
         self._watch.note_backward()
         self._times.lap(role.is_real)
         self._unrecorded = set(range(len(self._gradients.reads)))
-        if check is not None:
-            check.note_losses(losses)
+        self._losses.note_losses(losses)
         for reads in self._gradients.reads:
             reads.set_factor(self.part.factor, keeps_sum=not self._counts_first_only)
             if not role.is_real or role.postpones:

@@ -224,8 +224,8 @@ class Items:
     def length(self) -> int | None:
         """The number of items that one machine would get; None until it is known."""
         length = self._length
-        if length is None and self._stream is not None:
-            length = self._stream.length
+        if self._stream is not None and (length is None or isinstance(self._iterable, Iterator)):
+            length = self._stream.length or length  # a loader's iterator also counts the batches that it has given
         return None if length is None else length - self._done
 
     @property

@@ -298,7 +298,8 @@ class Passes:
         if position > (self._stride.items if self._stride else 1) and not steps:
             self.warn("a pass of `quorate.split_work` has made no step; a validation needs its loader as it is")
         elif length is not None and position < length:
-            self.warn(
-                f"the iterator has run out after the work of {position} of its {length} items, since the workers need"
-                " more items than one machine; give `quorate.split_work` a loader or a list, which can begin again"
+            raise QuorateError(
+                f"the iterator has run out after the work of {position} of its {length} items. The workers need more"
+                " items than one machine, and these were too large to be kept",
+                "give `quorate.split_work` a loader or a list, which can begin again",
             )

@@ -56,7 +56,7 @@ def split_work[Item](iterable: Iterable[Item]) -> Iterable[Item]:
     """
     if not (OPEN.get() or dist.is_initialized() or under_torchrun()):
         caller = sys._getframe(1)
-        UNSPLIT[:] = [(caller.f_code, caller.f_lineno)]
+        UNSPLIT[:] = [(caller.f_code.co_filename, caller.f_lineno)]
         return iterable
     return cast("Iterable[Item]", _SplitWork(iterable))
 

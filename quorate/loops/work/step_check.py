@@ -23,11 +23,11 @@ from quorate.loops.work.contents import describe_item
 _FOLDED, _SKETCHED = 1021, 8  # the entries to which a gradient is summed up, and their random projections
 # Relative to the whole gradient, by the bytes of a weight. The kernels of different GPUs round as coarsely as 16 bits.
 _TOLERANCES = {2: 3e-2, 4: 1e-3, 8: 1e-7}
-_SAME_LOSS = 1e-4
 OUTSIDE = -1
 """In place of a position, for the code around an inner loop."""
 _DIFFERS = "a micro-batch has given another gradient than in a step that one worker has computed whole"
-_UNSTEADY = "the loss of one batch changes from one iteration to the next"
+UNSTEADY = "the loss of one batch changes from one iteration to the next"
+NOT_COMPARABLE = f"{UNSTEADY}, and no seed decides the workers' batches, so their gradients can't be compared"
 _SAME_BATCHES = "the workers' own loaders give them the same batches"
 _NO_COUNT = "the script divides its gradients by a number that is no count over the micro-batches"
 _OTHER_STEPS = (
@@ -57,7 +57,6 @@ class StepCheck:
         self._sketches: dict[int, Tensor] = {}
         self._size = 0.0
         self._batch: int | None = None
-        self._spans: list[list[list[float]]] = []  # the losses of each iteration of each span
         self._is_real = True
         self._precision = min(each.dtype.to_real().itemsize if each.is_cpu else 2 for each in parameters)
 
@@ -76,12 +75,9 @@ class StepCheck:
         self._reseed = None
         self._stack.close()
 
-    def begin_iteration(self, position: int, item: Any, is_real: bool, begins_span: bool) -> None:
+    def begin_iteration(self, position: int, item: Any, is_real: bool) -> None:
         """Note an iteration."""
         self._is_real = is_real
-        if begins_span:
-            self._spans.append([])
-        self._spans[-1].append([])
         if is_real:
             self._key = position
         if is_real and self.is_compared and not isinstance(item, int | None):
@@ -98,11 +94,6 @@ class StepCheck:
         """Note a batch that the script has taken from a loader by itself."""
         if self._batch is None and self.is_compared:
             self._batch = describe_item(batch)
-
-    def note_losses(self, losses: Sequence[Tensor]) -> None:
-        """Note the losses of a call of `backward()`."""
-        if self._spans:
-            self._spans[-1][-1] += [float(each.detach().real.sum()) for each in losses]
 
     @contextmanager
     def measure(self) -> Iterator[None]:
@@ -131,18 +122,6 @@ class StepCheck:
                 folded[:rest] += flat[:rest].to(folded)
         return folded.cpu()
 
-    @property
-    def is_steady(self) -> bool:
-        """Whether one batch has always given one loss, so that the loss does not depend on the batches before it."""
-        for span in self._spans:
-            # A script that loads ahead still has the last span's batch in the first iteration.
-            first, *others = span[1:] if len(span) > 2 else span
-            for losses in others:
-                pairs = zip(first, losses, strict=False)
-                if not first or not losses or not all(isclose(*each, rel_tol=_SAME_LOSS) for each in pairs):
-                    return False
-        return True
-
     def describe(self, divisors: Mapping[int, float], parts: int) -> dict[str, Any]:
         """Return the record as a JSON value."""
         return {
@@ -150,15 +129,10 @@ class StepCheck:
             "inputs": {str(key): each for key, each in self._inputs.items()},
             "items": {str(key): each for key, each in self._items.items()},
             "tolerance": self._size * _TOLERANCES[max(2, self._precision)],
-            "is_steady": self.is_steady,
             "batch": self._batch,
             "divisors": list(divisors.values()),
             "parts": parts,
         }
-
-    def find_own_problem(self) -> str:
-        """Return why batches must not be repeated, as far as this process can tell alone; "" if they may."""
-        return "" if self.is_steady else _UNSTEADY
 
 
 def _compare(whole: Record, own: Record, holds_batches: bool) -> str:
@@ -172,8 +146,8 @@ def _compare(whole: Record, own: Record, holds_batches: bool) -> str:
             return _DIFFERS
         if has_same_item and key in own["items"] and own["has_repeated"] and not holds_batches:
             return _DIFFERS  # the repeats of an earlier check have changed a state of the script
-        if not own["is_steady"]:  # no seed decides these batches, so the gradients can't be compared
-            return _UNSTEADY
+        if not own["is_steady"]:
+            return UNSTEADY if has_same_item else NOT_COMPARABLE
     for divisor, right in zip(own["divisors"] if holds_batches else (), whole["divisors"], strict=False):
         count = divisor / own["parts"]
         if not isclose(divisor, right, rel_tol=1e-6) and not isclose(count, round(count), rel_tol=1e-6):
@@ -185,7 +159,8 @@ def find_problem(records: Sequence[Record], holds_batches: bool) -> str | None:
     """Return what is wrong with a division; "" if nothing is, and None if the step can't tell.
 
     Args:
-        records: Those of all processes, each with its "shard", the "end" of its step, and whether it "is_complete".
+        records: Those of all processes, each with its "shard", the "end" of its step, and whether that
+            "is_complete" and "is_steady".
 
     Raises:
         QuorateError: If the workers' steps have come apart.

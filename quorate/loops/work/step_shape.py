@@ -7,8 +7,10 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from math import ceil
 
+from quorate.core.errors import QuorateError
 from quorate.loops.step.watched import WatchedScript
 from quorate.loops.work.cadence import Cadence
+from quorate.loops.work.step_check import NOT_COMPARABLE
 from quorate.training.division import Pieces
 
 _PATIENCE = 8  # steps that are observed or checked, after which a loop whose steps keep differing is left as it is
@@ -25,6 +27,12 @@ _WHOLE = (
 _FORWARD = (
     "each worker runs the forward passes of all micro-batches, and only its own backward passes, which gives one"
     " machine's model, but at most three times sooner, since {problem}"
+)
+_TOO_LATE = (
+    "since its first steps, the script has begun to use earlier batches for a gradient, but each worker has seen only"
+    " its own, so the last steps were not one machine's: {problem}",
+    "pass `reuse_outputs=False` to `quorate.distributed`, which gives each worker all batches. If the script has only"
+    " begun to draw noise from a generator of its own, pass `reuse_outputs=True`",
 )
 _INNER_LOOP = (
     "an iteration has {count} backward passes before its step. If these are micro-batches, the workers end sooner if"
@@ -91,11 +99,25 @@ class StepShape:
         self.rows = 0
         """Those of a batch that can be cut."""
         self._needs_check = False
+        self._has_passed = False  # a comparison, after which the workers have relied on their repeats
         self._has_own_check = False  # without a comparison, as while each node makes its steps alone
 
     def needs_check(self, is_compared: bool) -> bool:
         """Return whether the next divided step is to be checked, with or without the other workers."""
         return self._needs_check and (is_compared or not self._has_own_check)
+
+    def check_again(self) -> None:
+        """Let the workers compare the next divided step."""
+        if self._has_passed and not self._needs_check:
+            self._needs_check = True
+            self._watched = 0
+
+    def give_own_batches(self, problem: str) -> None:
+        """Let each iteration have its own batch from now on."""
+        self.holds_batches = False
+        self._has_passed = False
+        self._tell(_FORWARD.format(problem=problem))
+        self._note_facts()
 
     def expect(self, items: int) -> None:
         """Learn that the steps have a number of iterations from now on."""
@@ -173,7 +195,11 @@ class StepShape:
             self._tell(_INNER_LOOP.format(count=count))
 
     def end_check(self, problem: str | None, items: int, is_compared: bool) -> None:
-        """Take the result of `find_problem` for a step with a number of iterations."""
+        """Take the result of `find_problem` for a step with a number of iterations.
+
+        Raises:
+            QuorateError: If the steps before it were wrong, too.
+        """
         if not self._needs_check:  # the accumulation has just changed
             return
         self._watched += 1
@@ -186,9 +212,11 @@ class StepShape:
         self._has_own_check = problem is not None and not is_compared
         if problem == "":
             self._needs_check = not is_compared
+            self._has_passed = is_compared
+        elif problem and self._has_passed and problem != NOT_COMPARABLE:
+            raise QuorateError(_TOO_LATE[0].format(problem=problem), _TOO_LATE[1])
         elif problem and self.holds_batches:
-            self.holds_batches = False
-            self._tell(_FORWARD.format(problem=problem))
+            self.give_own_batches(problem)
         elif self._watched >= (_PATIENCE if problem else 4 * _PATIENCE):
             # What the repeats have changed, such as a recurrent state, may fade. A `GradScaler` may skip many steps.
             self.follows_first = True

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext, suppress
 from itertools import chain, islice
 from typing import Any
 
+from torch import Tensor
 from torch.utils.data import DataLoader
 
 from quorate.core.prng import Rand
 from quorate.loops.script.clock import Place
 from quorate.loops.script.hooks import replace_attributes
+from quorate.loops.script.values import copy_value, list_leaves
 from quorate.loops.work.common_draws import draw_in_common, find_generators, seed_generators
 from quorate.loops.work.loaders import keeps_position
 from quorate.programs.rounds.messages import Cursor
 
 _ASSUMED_WORKERS = 8  # of a federation that has not said how many it has
+_MOST_KEPT = 1 << 28  # bytes of a worker's own items of an iterator
 _NOTHING = object()
 
 Marks = deque[Cursor]
@@ -82,8 +86,37 @@ class Begun:
         return chain(iter(items), iterator)
 
 
+class _OwnItems:
+    """The items that a process has got from an iterator, which can't begin again, as long as they fit in memory."""
+
+    def __init__(self) -> None:
+        self._items: deque[Any] = deque()
+        self._bytes = 0
+
+    def keep(self, item: Any) -> None:
+        """Keep a copy, since the script may change its item."""
+        if self._bytes <= _MOST_KEPT:
+            item = copy_value(item)
+            self._bytes += sum(map(_measure, list_leaves(item)))
+            self._items.append(item)
+        if self._bytes > _MOST_KEPT:
+            self._items.clear()
+
+    def __next__(self) -> Any:
+        if not self._items:
+            raise StopIteration
+        self._items.rotate(-1)
+        return copy_value(self._items[-1])
+
+
+def _measure(leaf: Any) -> int:
+    return leaf.numel() * leaf.element_size() if isinstance(leaf, Tensor) else sys.getsizeof(leaf)
+
+
 class Stream:
-    """Reads an item for each process, and keeps this one's; the iterable begins again at its end.
+    """Reads an item for each process, and keeps this one's. At the end, the iterable begins again.
+
+    An iterator can't, so each process then goes through its own items again.
 
     Args:
         number: That of the pass.
@@ -102,6 +135,7 @@ class Stream:
             reseed(self._seed)
             self._iterator = source.begin(self._seed)
         self._shift = 0
+        self._own = _OwnItems() if isinstance(self._iterable, Iterator) else None
         self._ahead: dict[int, Any] = {}  # the items that `look_ahead` has read, by their positions
         self.count = 0
         self.length: int | None = None
@@ -110,6 +144,16 @@ class Stream:
         return self
 
     def __next__(self) -> Any:
+        if self._own is None:
+            return self._read_own()
+        try:
+            item = self._read_own()
+        except StopIteration:
+            return next(self._own)
+        self._own.keep(item)
+        return item
+
+    def _read_own(self) -> Any:
         place = self._place
         start = None if place.share is None else place.share.find_start(self._number)
         turn, taken = start or (place.number + self._number, 0)

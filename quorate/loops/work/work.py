@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from os.path import basename
-from traceback import walk_stack
-from types import CodeType
 from typing import Any
 
 import torch
@@ -41,8 +38,8 @@ from quorate.loops.work.wrappers import find_first_count, forget_unused_iterator
 
 OPEN: ContextVar[tuple[Work, ...]] = ContextVar("work", default=())
 """Those of the contexts of `quorate.distributed` that are open."""
-UNSPLIT: list[tuple[CodeType, int]] = []
-"""The code and the line where `split_work` has last returned its argument."""
+UNSPLIT: list[tuple[str, int]] = []
+"""The file and the line where `split_work` has last returned its argument."""
 _NEARLY_ALL = 0.9  # of `steps`, which a script may have only estimated
 _NOTES = {
     Verdict.SPLIT: (
@@ -50,14 +47,7 @@ _NOTES = {
         " DDP, fewer steps with more samples may end worse than one machine. For its result, give all the same loader,"
         " without a `DistributedSampler` or `accelerator.prepare`, and seed whatever generates or splits the data"
     ),
-    Verdict.OTHER_ORDER: (
-        "the processes read the same data in different orders, so they can't divide them exactly: in a pass, some"
-        " samples may train twice, and others not at all"
-    ),
-    Verdict.OTHER_DRAWS: (
-        "each process draws its samples in its own way, so they can't divide them exactly: in a pass, some samples may"
-        " train twice, and others not at all"
-    ),
+    Verdict.OTHER_DRAWS: "each process draws its samples at random by itself, so their batches are independent draws",
     Verdict.UNKNOWN: "the samples can't be compared between the processes, so they are assumed to be the same",
 }
 _SPLIT_OVER_NODES = (
@@ -73,11 +63,18 @@ _WHOLE_LOADER = (
     "with `already_divided=True`, the processes' batches together are one machine's, but each has the whole loader",
     "give the loader a `DistributedSampler`, as for DDP; or leave out that argument, and don't divide the batch",
 )
+_OTHER_ORDER = (
+    "the processes have the same data in different orders, so in a pass, some samples would train twice, and others not"
+    " at all",
+    "seed the shuffle before it happens, as by `random.seed(0)`, and sort lists of files and sets. If independent draws"
+    ' are good enough, pass `data="same"` to `quorate.distributed`',
+)
 _MERGED_STEPS = (
     "each process has its own part of the data, and the scheduler is called {processes} times in each step. One step"
-    " thus replaces {processes} of one machine's schedule, but `split_work` can't raise its learning rate, so the model"
-    " may end worse. Give `split_work` the whole loader; with Accelerate, leave it out of `accelerator.prepare`, and"
-    " multiply the schedule's warm-up and length by `accelerator.num_processes`"
+    " would thus replace {processes} of one machine's schedule, without a higher learning rate",
+    "give `split_work` the whole loader; with Accelerate, leave it out of `accelerator.prepare`, and multiply the"
+    ' schedule\'s warm-up and length by `accelerator.num_processes`. To train as DDP does, pass `data="split"` to'
+    " `quorate.distributed`",
 )
 _OWN_STEPS = (
     "Opacus counts this party's batches, so `split_work` leaves its passes as they are. If its loop ends before the"
@@ -89,7 +86,8 @@ _TRAINED_IN_EVAL_MODE = (
 )
 _USED_UP = (
     "a pass of `quorate.split_work` has got no item from its iterator. The workers need more items than one machine, so"
-    " an earlier pass may have used it up; give `quorate.split_work` a loader or a list, which can begin again"
+    " an earlier pass may have used it up",
+    "give `quorate.split_work` a loader or a list, which can begin again",
 )
 _OWN_BATCHES = (
     "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
@@ -160,15 +158,20 @@ class Work:
             self._own = OwnPasses(self._party, processes, self.script.given.epochs)
         self._stretched: list[Any] = []
         if step.transport.has_server and UNSPLIT:
-            self._warn_of_early_call(*UNSPLIT.pop())
+            self._watch_early_call(*UNSPLIT.pop())
 
-    def _warn_of_early_call(self, code: CodeType, line: int) -> None:
-        # A function that has trained alone before, and now opens a context, comes to that line again.
-        if not any(frame.f_code is code and now < line for frame, now in walk_stack(sys._getframe())):
-            self.processes.warn(
-                f"`quorate.split_work` at {basename(code.co_filename)}:{line} came before the federation was known, and"
-                " so has no effect; call it within the `with`"
-            )
+    def _watch_early_call(self, file: str, line: int) -> None:
+        """Refuse steps outside a pass, after a call of `split_work` that has returned its argument."""
+
+        def require_pass(*_: object) -> None:
+            if not self._has_compared:
+                raise QuorateError(
+                    f"`quorate.split_work` at {basename(file)}:{line} came before the federation was known, and so has"
+                    " no effect",
+                    "call it within the `with`",
+                )
+
+        self._stack.enter_context(self.script.optimizers[0].register_step_pre_hook(require_pass))
 
     @contextmanager
     def open(self) -> Iterator[None]:
@@ -299,7 +302,9 @@ class Work:
             return Verdict.SAME
         is_indexed = is_sequence(iterable) or has_indices(iterable) or isinstance(iterable, Begun)
         verdict = compare_data(iterable if is_indexed else Begun(iterable), gather)
-        self.script.has_same_data = verdict in (Verdict.SAME, Verdict.OTHER_ORDER) and not isinstance(plain, range)
+        if verdict == Verdict.OTHER_ORDER:
+            raise QuorateError(*_OTHER_ORDER)
+        self.script.has_same_data = verdict == Verdict.SAME and not isinstance(plain, range)
         return verdict
 
     def _finish(self, own_seconds: float) -> None:
@@ -436,13 +441,14 @@ class Work:
         return is_finite and len(strides) == 1 and not pending
 
     def _check_schedule(self, before: Sequence[int], after: Sequence[int], steps: int) -> None:
-        """Warn of a schedule that is one machine's, though each step has the batches of all processes.
+        """Refuse a schedule that is one machine's, though each step has the batches of all processes.
 
-        Other scripts with split data are not warned: their settings may have been chosen for all processes.
+        Other scripts with split data are not refused: their settings may have been chosen for all processes.
         """
         calls = [last - first for first, last in zip(before, after, strict=True)]
-        if self.compared > 1 and self.compared * steps in calls:
-            self.processes.warn(_MERGED_STEPS.format(processes=self.compared))
+        is_meant = self.script.given.data is not None or self.script.division.is_given
+        if self.compared > 1 and self.compared * steps in calls and not is_meant:
+            raise QuorateError(_MERGED_STEPS[0].format(processes=self.compared), _MERGED_STEPS[1])
 
     def _run_by_clock(self, passes: Passes, data: Any, progress: Progress, start: int | None) -> Any:
         """Yield this process's items, and return whether no process can have made more steps."""
@@ -459,7 +465,7 @@ class Work:
                         self._pauses.end_iteration()
                 del pair
         if follows_iterator and self._has_read_iterator and items.length == 0:
-            passes.warn(_USED_UP)
+            raise QuorateError(*_USED_UP)
         self.script.clock.cursor = []
         return passes.is_regular
 

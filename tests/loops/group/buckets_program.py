@@ -17,7 +17,7 @@ from torch.nn.utils import clip_grad_norm_
 from torch.utils.checkpoint import checkpoint
 
 import quorate
-from quorate.core.errors import QuorateWarning, RunError
+from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange import buckets
@@ -271,11 +271,11 @@ def check_streaming_does_not_wait_for_constant_buffers():
 def check_overwritten_weights_are_reported():
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    with quorate.distributed(model, optimizer, "diloco", period=4):
+    refusal = pytest.raises(QuorateError, match="weight` was changed outside the optimizer after step 1")
+    with refusal, quorate.distributed(model, optimizer, "diloco", period=4):
         optimizer.step()
         nn.init.zeros_(next(model.parameters()))
-        with pytest.warns(QuorateWarning, match="`0.weight` was changed outside the optimizer after step 1"):
-            optimizer.step()
+        optimizer.step()
 
 
 def check_recipes_get_the_bits_of_the_simulator():

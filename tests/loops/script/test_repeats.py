@@ -48,6 +48,8 @@ class Script:
     def compare(self, body, repeats=3):
         """Return the results of a computed iteration and its repeats, and the forward passes of these repeats."""
         self.run(body, Role())
+        self.run(body, Role())
+        self.run(body, REPEAT)  # the first repeat is really made
         self.model.zero_grad()
         results = [self.run(body, Role())]
         gradients = [each.grad.clone() for each in self.model.parameters()]
@@ -107,7 +109,7 @@ def test_other_inputs_get_their_own_outputs_and_the_script_is_told_of_the_cost_o
 
     with Script(nn.Linear(4, 2)).open() as script:
         results, calls = script.compare(body, repeats=40)
-    assert results == [script.model(X * each).sum().item() for each in scales[1:]]
+    assert results == [script.model(X * each).sum().item() for each in scales[3:]]
     assert calls == 40
     assert ["gets other inputs" in each for each in script.lines] == [True]
 
@@ -127,6 +129,56 @@ def test_a_hook_that_collects_activations_runs_in_each_iteration():
     assert ["collects activations" in each for each in script.lines] == [True]
 
 
+class Counting(nn.Linear):
+    def __init__(self, change):
+        super().__init__(4, 2)
+        self.change = change
+        self.calls = 0
+        self.history = {"rates": [1.0]}
+        self.register_buffer("total", torch.zeros(()))
+
+    def forward(self, x):
+        self.change(self)
+        return super().forward(x)
+
+
+@pytest.mark.parametrize(
+    ("change", "read"),
+    [
+        (lambda self: setattr(self, "calls", self.calls + 1), lambda self: self.calls),
+        (lambda self: self.history["rates"].append(0.5), lambda self: len(self.history["rates"]) - 1),
+        (lambda self: self.total.data.add_(1), lambda self: self.total),
+        (lambda self: setattr(self, "total", self.total + 1), lambda self: self.total),
+    ],
+)
+def test_a_model_that_counts_its_calls_gets_all_of_them(change, read):
+    with Script(Counting(change)).open() as script:
+        script.compare(lambda x: train(script.model(x).sum()), repeats=20)
+    assert read(script.model) == 24
+    assert ["changes a counter" in each for each in script.lines] == [True]
+
+
+def test_a_hook_that_counts_in_a_variable_of_the_script_gets_all_calls():
+    count = 0
+
+    def hook(*_):
+        nonlocal count
+        count += 1
+
+    script = Script()
+    script.model[0].register_forward_hook(hook)
+    with script.open():
+        script.compare(lambda x: train(script.model(x).sum()))
+    assert count == 7
+
+
+def test_a_cache_and_batch_norm_are_repeated_and_its_batches_are_counted():
+    model = nn.Sequential(Counting(lambda self: setattr(self, "rows", 1000 + 5)), nn.BatchNorm1d(2))
+    with Script(model).open() as script:
+        _, calls = script.compare(lambda x: train(model(x).square().sum()))
+    assert (calls, model[1].num_batches_tracked) == (0, 7)
+
+
 def test_the_gradient_of_an_input_is_right_in_a_repeat():
     def body(x):
         x.requires_grad_()
@@ -144,7 +196,8 @@ def test_a_forward_pass_before_the_computed_iteration_serves_that_one():
     plain.model(X).sum().backward()
     with Script().open() as script:
         body = lambda x: train(script.model(x).sum())  # noqa: E731
-        script.run(body, Role())
+        for role in (Role(), Role(), REPEAT):
+            script.run(body, role)
         script.model.zero_grad()
         script.calls.clear()
         torch.manual_seed(0)
@@ -157,7 +210,8 @@ def test_a_forward_pass_before_the_computed_iteration_serves_that_one():
 
 
 def test_a_loader_that_the_script_reads_advances_but_repeats_its_batch():
-    batches = iter(DataLoader(X, 1))
+    rows = torch.arange(28.0).view(7, 4)
+    batches = iter(DataLoader(rows, 1))
 
     def body(_):
         batch = next(batches)
@@ -166,9 +220,9 @@ def test_a_loader_that_the_script_reads_advances_but_repeats_its_batch():
 
     with Script().open() as script:
         results, calls = script.compare(body, repeats=2)
-    assert all(torch.equal(each, X[1:2]) for each in results)
+    assert all(torch.equal(each, rows[3:4]) for each in results)
     assert calls == 0
-    assert torch.equal(next(batches), X[4:])
+    assert torch.equal(next(batches), rows[6:])
 
 
 def test_a_new_iterator_never_gets_the_batch_of_an_earlier_one():

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.loops.script.writes import Writes
 
 
@@ -33,25 +33,36 @@ def take_steps(writes, count, stretch):
         writes.remember()
 
 
-@pytest.mark.parametrize(
-    ("steps", "stretch", "extrapolates", "effect"),
-    [(1, 1, True, "extrapolates"), (3, 4, False, "to 25%"), (2, 0.5, False, "to 200%"), (2, 4, True, "extrapolates")],
-)
-def test_a_write_by_data_is_reported_with_its_step_and_effect(weights, writes, steps, stretch, extrapolates, effect):
-    take_steps(writes, steps, stretch)
+@pytest.mark.parametrize("steps", [1, 2])
+def test_a_write_that_would_be_extrapolated_is_refused_with_its_step(weights, writes, steps):
+    take_steps(writes, steps, stretch=4)
     weights["second"].data.add_(1)
-    with pytest.warns(QuorateWarning, match=f"`second` .* after step {steps},.*{effect}"):
-        writes.compare(extrapolates)
+    with pytest.raises(QuorateError, match=f"`second` .* after step {steps},.*extrapolate"):
+        writes.compare(extrapolates=True)
+
+
+@pytest.mark.parametrize(("later", "is_refused"), [(1, False), (8, False), (9, True)])
+def test_a_write_in_a_stream_must_recur(weights, writes, later, is_refused):
+    take_steps(writes, 3, stretch=2)
+    with pytest.raises(QuorateError, match=r"`second` .* once .* after step 3\.") if is_refused else nullcontext():
+        for steps in (later, 20):
+            weights["second"].data.add_(1)
+            take_steps(writes, steps, stretch=2)
     assert writes.written == {"second"}
 
 
-@pytest.mark.parametrize("is_last", [False, True])
-def test_a_write_that_keeps_the_sum_is_reported_and_is_listed_after_the_last_step(weights, writes, is_last):
+def test_a_bound_that_is_imposed_in_every_step_may_be_reached_once(weights, writes):
+    for step in range(30):
+        take_steps(writes, 1, stretch=2)
+        weights["second"].clamp_(max=4 if step > 10 else 9)
+    assert writes.written == {"second"}
+
+
+def test_a_write_that_keeps_the_sum_is_listed_after_the_last_step(weights, writes):
     take_steps(writes, 2, stretch=1)
     weights["second"].copy_(torch.tensor([5.0, 3.0]))
-    with pytest.warns(QuorateWarning, match="`second` .* after step 2,"):
-        writes.compare(extrapolates=True, is_last=is_last)
-    assert ("second" in writes.written) == is_last
+    writes.compare(is_last=True)
+    assert writes.written == {"second"}
 
 
 @pytest.mark.parametrize(("steps", "written"), [(1, {"second"}), (2, set())])
@@ -62,16 +73,6 @@ def test_without_a_stretch_only_the_first_step_is_summed(weights, writes, steps,
     weights["second"].data.neg_()
     writes.compare()
     assert writes.written == written
-
-
-def test_the_first_warning_ends_the_warnings_and_the_sums(weights, writes):
-    take_steps(writes, 2, stretch=2)
-    weights["first"].add_(1)
-    with pytest.warns(QuorateWarning):
-        take_steps(writes, 1, stretch=2)
-    weights["second"].add_(1)
-    writes.compare()
-    assert writes.written == {"first"}
 
 
 @pytest.mark.parametrize("method", [Writes.forget, Writes.compare])
@@ -105,7 +106,7 @@ def test_a_gpus_comparisons_are_read_every_64_steps_and_at_the_end(weights, writ
     take_steps(writes, 3, stretch=2)
     weights["second"].data.add_(1)
     take_steps(writes, later_steps, stretch=2)
-    with pytest.warns(QuorateWarning, match="`second` .* after step 3,"):
+    with nullcontext() if is_last else pytest.raises(QuorateError, match=r"`second` .* after step 3\."):
         writes.compare(is_last=is_last)
     assert writes.written == {"second"}
 
@@ -118,8 +119,7 @@ def test_a_gpu_looks_for_changed_signs_only_every_64_steps(weights, writes, on_g
         weights["first"] = weights["first"].as_subclass(OnGpu)
     take_steps(writes, steps, stretch=2)
     weights["second"].data.neg_()
-    with pytest.warns(QuorateWarning) if is_seen else nullcontext():
-        writes.compare(is_last=True)
+    writes.compare(is_last=True)
     assert bool(writes.written) == is_seen
 
 
@@ -135,6 +135,6 @@ def test_a_write_is_reported_unless_it_is_undone_before_the_next_step(
     weights["second"].copy_(torch.tensor([5.0, 3.0]))
     if is_undone:
         weights["second"].copy_(torch.tensor([3.0, 5.0]))
-    with nullcontext() if is_undone else pytest.warns(QuorateWarning, match="`second`"):
+    with pytest.raises(QuorateError, match="`second`") if extrapolates and not is_undone else nullcontext():
         writes.compare(extrapolates, is_last=True)
     assert writes.written == (set() if is_undone else {"second"})

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.shared_models import is_shared
 from quorate.loops.loop import Loop
 from quorate.loops.step.boost import RateFactors
@@ -172,10 +172,8 @@ def release_gradients(optimizer):
     return weights
 
 
-@pytest.mark.parametrize(("exchanges_gradients", "has_clock"), [(True, False), (False, True)])
-def test_a_backward_pass_may_hold_one_step_but_not_two_if_batches_count(exchanges_gradients, has_clock):
-    with BareLoop(exchanges_gradients=exchanges_gradients) as loop:
-        loop.script.clock.is_used = has_clock
+def test_a_backward_pass_may_hold_one_step_but_not_two():
+    with BareLoop() as loop:
         weights = release_gradients(loop.first)
         for each in weights:
             each.sum().backward()
@@ -184,23 +182,17 @@ def test_a_backward_pass_may_hold_one_step_but_not_two_if_batches_count(exchange
             sum(weights).backward()
 
 
-def test_local_steps_within_a_backward_pass_are_made_with_one_warning():
-    with BareLoop() as loop:
-        weights = release_gradients(loop.first)
-        for _ in range(2):
-            sum(weights).backward()
-    assert loop.read_weights() == [1 - 4 * 2 / 8, 1]
-    (warning,) = loop.transport.warnings
-    assert "Each of these calls counts as a step" in warning
-
-
 @pytest.mark.parametrize("number", [0, 1])
-def test_a_write_to_the_weights_of_any_optimizer_is_reported_at_the_next_update(number):
-    with BareLoop(factors=RateFactors(2, 4)) as loop:
-        loop.step_both()
-        loop.model[number].data.zero_()
-        with pytest.warns(QuorateWarning, match=f"`{number}` was changed .* step 1,.* 25%"):
-            loop.first.step()
+def test_a_write_to_the_weights_of_any_optimizer_is_refused_unless_it_recurs(number):
+    def train():
+        with BareLoop(factors=RateFactors(2, 4)) as loop:
+            loop.step_both()
+            loop.model[number].data.zero_()
+            for _ in range(9):
+                loop.step_both()
+
+    with pytest.raises(QuorateError, match=f"`{number}` was changed once .* step 1"):
+        train()
 
 
 @pytest.mark.parametrize(("steps_locally", "is_over"), [(False, False), (True, True)])

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import ChainDataset, DataLoader, DistributedSampler
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.loops.script import search
 from quorate.loops.step import watched
@@ -158,7 +158,7 @@ def test_a_write_is_reported_despite_a_load_into_another_optimizers_weights():
     with watch(script, extrapolates=True):
         write_after_a_step(script)
         script.model.load_state_dict({"0": torch.zeros(1)}, strict=False)
-        with pytest.warns(QuorateWarning, match="extrapolates"):
+        with pytest.raises(QuorateError, match="extrapolate"):
             script.check_writes(1)
 
 

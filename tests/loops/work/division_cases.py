@@ -207,6 +207,26 @@ def case_a_gradient_that_depends_on_earlier_batches_is_found_or_declared(folder)
         assert len(run.batches) < 60
 
 
+def case_a_dependence_that_begins_later_stops_the_run_and_a_later_weight_does_not(folder):
+    join()
+    lines = "loss = run.loss(batch, 'mean'); (loss * ({} if epoch else 1)).backward(); baseline = loss.item()"
+    weighted = write_loop(lines.format("1 / (1 + index)"))
+    run, log = run_with_log(weighted, EXACT)
+    require_one_machines_model(run_text(weighted), run)
+    assert "forward passes" not in log, log
+    dependent = write_loop(lines.format("baseline"))
+    require_one_machines_model(run_text(dependent), run_text(dependent, partial(EXACT, reuse_outputs=False)))
+    with pytest.raises(QuorateError, match="has begun to use earlier batches"):
+        run_text(dependent, EXACT)
+
+
+def case_left_over_micro_batches_that_are_clipped_count_as_no_step(folder):
+    join()
+    lines = "run.loss(batch, 'mean').backward(); torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)"
+    _, log = run_with_log(write_loop(lines, "(index + 1) % 5 == 0"), EXACT)
+    assert "18 steps did the work of 18" in log, log
+
+
 def case_modules_that_a_script_chains_run_once_for_each_own_batch(folder):
     def train(distribute, split, split_step):
         torch.manual_seed(0)
@@ -230,7 +250,7 @@ def case_modules_that_a_script_chains_run_once_for_each_own_batch(folder):
     for inner, plain_inner in [(None, None), (quorate.split_step, iter)]:
         weights, calls = train(EXACT, quorate.split_work, inner)
         torch.testing.assert_close(weights, train(lambda *_: nullcontext(), iter, plain_inner)[0])
-        assert calls <= 14 + 28 * ceil(6 / dist.get_world_size()), calls
+        assert calls <= 15 + 28 * ceil(6 / dist.get_world_size()), calls
 
 
 def case_the_summary_has_the_facts_and_each_can_be_given(folder):

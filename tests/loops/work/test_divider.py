@@ -15,7 +15,9 @@ from tests.loops.work.accumulating_scripts import (
     require_one_machines_model,
     require_one_machines_schedule,
     run_script,
+    run_text,
 )
+from tests.loops.work.division_cases import write_loop
 
 ROUNDS = 10 if os.environ.get("QUORATE_ALL_CASES") else 2
 
@@ -53,6 +55,18 @@ def test_a_federation_that_averages_gradients_gets_one_machines_model(seed):
     plain = run_script(habits)
     for run in run_workers(habits, 3, program="synchronous_sgd", divide=True, steps=len(plain.rates)):
         require_one_machines_model(plain, run, tolerance=1e-6)
+
+
+@pytest.mark.parametrize("first", [0, 40])
+def test_workers_of_a_federation_run_all_forward_passes_once_a_loss_depends_on_the_last_one(first):
+    lines = f"loss = run.loss(batch, 'mean'); (loss * (last if epoch or index > {first} else 1)).backward()"
+    text = write_loop(f"{lines}; last = loss.item(); run.events.append(batch.tolist())")
+
+    def script(rank, distribute, pause):
+        return run_text(text, partial(distribute, program="synchronous_sgd", divide=True, steps=24))
+
+    for run in run_in_federation(script, 4):
+        assert run.events[48:] == run_text(text).events[48:]
 
 
 @pytest.mark.parametrize("cadence", ["index", "inner loop"])

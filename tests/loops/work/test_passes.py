@@ -195,10 +195,9 @@ def test_a_pass_without_steps_is_named_if_it_is_longer_than_an_accumulation(trai
     assert "has made no step" in script.link.warnings[0]
 
 
-def test_an_iterator_that_runs_out_is_named():
+def test_an_iterator_that_runs_out_still_gives_all_iterations():
     script = Script(gain=1)
-    assert script.run(Items(iter(range(13)), script.link.place, 0)) == [0, 1, 2, 3]
-    assert "the work of 4 of its 13 items" in script.link.warnings[0]
+    assert script.run(Items(iter(range(13)), script.link.place, 0)) == list(range(13))
 
 
 def test_the_first_iteration_of_a_pass_is_not_taken_for_an_ordinary_one():

@@ -11,8 +11,9 @@ import pytest
 from torch.utils.data import DataLoader
 
 import quorate
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.loops.script.clock import Place
+from quorate.loops.work import streams
 from tests.loops import habits
 from tests.loops.transports import run_in_federation
 from tests.loops.work.stand_ins import Worker, run_script
@@ -144,8 +145,21 @@ def test_a_kept_count_goes_on():
 
 
 def test_a_pass_that_finds_its_iterator_used_up_is_named():
-    _, worker = run(EPOCHS.format(leave="break"), map(int, range(30)), gain=1)
-    assert "may have used it up" in worker.link.warnings[0]
+    with pytest.raises(QuorateError, match="may have used it up"):
+        run(EPOCHS.format(leave="break"), map(int, range(30)), gain=1)
+
+
+def test_a_worker_goes_through_its_own_items_of_an_iterator_again_if_they_fit_in_memory(monkeypatch):
+    text = "for index, (item, _) in split(enumerate(batches)):\n    step()\n    seen.append((index, item))"
+    seen, _ = run(text, zip(range(24), range(24), strict=True), gain=1)
+    indices, items = zip(*seen, strict=True)
+    assert indices == tuple(range(24))
+    own = len(set(items))
+    assert own < 24
+    assert items[own:] == items[:-own]
+    monkeypatch.setattr(streams, "_MOST_KEPT", 200)
+    with pytest.raises(QuorateError, match="too large to be kept"):
+        run(text, zip(range(24), range(24), strict=True), gain=1)
 
 
 def test_a_break_outside_the_context_leaves_a_generator_open(monkeypatch):

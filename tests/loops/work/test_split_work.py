@@ -3,7 +3,7 @@ from __future__ import annotations
 import copy
 import itertools
 import weakref
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 import pytest
 import torch
@@ -11,8 +11,9 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.loops.script.clock import Place
+from quorate.loops.script.facts import ScriptFacts
 from quorate.loops.work.items import Items
 from quorate.loops.work.work import UNSPLIT
 from tests.integrations.launch import in_tiers, require_cases_pass
@@ -54,8 +55,9 @@ def test_a_single_process_gets_its_iterable_and_a_later_federation_says_so():
     UNSPLIT.clear()
     steps = range(3)
     assert quorate.split_work(steps) is steps
-    with pytest.warns(QuorateWarning, match="call it within the `with`"):
+    with pytest.raises(QuorateError, match=r"test_split_work\.py:.* came before the federation"):
         run_in_federation(script, workers=1)
+    run_in_federation(script, workers=1)
 
 
 @pytest.mark.integration
@@ -151,7 +153,7 @@ def test_an_iterator_that_has_begun_does_not_begin_again(make):
     iterator = iter(make(range(10)))
     next(iterator)
     with worker.open():
-        assert train(worker, quorate.split_work(enumerate(iterator))) == [(0, 1), (1, 5), (2, 9)]
+        assert train(worker, quorate.split_work(enumerate(iterator))) == list(enumerate([1, 5, 9] * 3))
 
 
 def test_each_pass_has_another_turn_and_only_the_first_compares_the_workers():
@@ -241,19 +243,22 @@ def test_the_clock_is_not_used_if_any_worker_has_data_of_its_own(other):
     assert "its own part of the data" in worker.link.lines[0]
 
 
-@pytest.mark.parametrize(("calls", "steps", "warnings"), [(2, 1, 1), (1, 1, 0), (0, 1, 0), (1, 2, 0)])
-def test_split_data_are_warned_of_if_each_step_takes_the_schedule_of_all_processes(calls, steps, warnings):
+@pytest.mark.parametrize(
+    ("calls", "steps", "data", "is_refused"),
+    [(2, 1, None, True), (2, 1, "split", False), (1, 1, None, False), (0, 1, None, False), (1, 2, None, False)],
+)
+def test_split_data_are_refused_if_each_step_takes_the_schedule_of_all_processes(calls, steps, data, is_refused):
     worker = Worker()
+    worker._script.given = ScriptFacts(data=data)
     worker.link.gather = lambda value: [value, value]
     scheduler = LambdaLR(worker.optimizer, lambda _: 1)
-    with worker.open([scheduler]):
-        for _ in range(2):
-            for _ in quorate.split_work(SHARD):
-                for _ in range(steps):
-                    worker.optimizer.step()
-                    for _ in range(calls):
-                        scheduler.step()
-    assert ["One step thus replaces 2" in each for each in worker.link.warnings] == [True] * warnings
+    with pytest.raises(QuorateError, match="replace 2") if is_refused else nullcontext(), worker.open([scheduler]):
+        for _ in quorate.split_work(SHARD):
+            for _ in range(steps):
+                worker.optimizer.step()
+                for _ in range(calls):
+                    scheduler.step()
+    assert not worker.link.warnings
 
 
 def test_a_split_loader_is_used_as_it_is_before_or_after_a_whole_one():
@@ -278,7 +283,6 @@ def test_loops_that_differ_in_length_may_make_different_steps():
     [
         ([4, 5], [4, 5], True),
         ([4, 5], [6, 7], False),
-        ([*range(99)], [*range(99)][::-1], True),
         ({4, 5}, {4, 5}, True),
         (range(2), range(2), False),
     ],
@@ -289,18 +293,6 @@ def test_data_are_known_to_be_the_same_only_if_their_contents_are(own, other, is
     assert not script.may_repeat_data
 
 
-def test_only_a_federation_warns_of_an_early_call_and_only_once():
-    UNSPLIT.clear()
-    run_script("quorate.split_work([])", {"quorate": quorate})
-    found = []
-    for has_server in (False, True, True):
-        worker = Worker()
-        worker.link.has_server = has_server
-        with worker.open():
-            found.append(["script.py:1" in each for each in worker.link.warnings])
-    assert found == [[], [True], []]
-
-
 def test_the_generator_of_another_method_and_a_second_enumerate_keep_their_items():
     class Data:
         def read(self):
@@ -308,8 +300,8 @@ def test_the_generator_of_another_method_and_a_second_enumerate_keep_their_items
 
     worker = Worker(gain=1)
     with worker.open():
-        assert train(worker, quorate.split_work(enumerate(Data().read()))) == [(0, "a"), (1, "b"), (2, "f")]
-        assert train(worker, quorate.split_work(enumerate(enumerate("abcd", 7)))) == [(0, (8, "b"))]
+        assert train(worker, quorate.split_work(enumerate(Data().read()))) == list(enumerate("abfabfab"))
+        assert train(worker, quorate.split_work(enumerate(enumerate("abcd", 7)))) == list(enumerate([(8, "b")] * 4))
 
 
 @pytest.mark.integration

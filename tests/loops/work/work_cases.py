@@ -266,10 +266,35 @@ def take_steps(items, run):
         run.step()
 
 
+def case_a_constraint_holds_in_a_stream_and_a_single_write_needs_an_average(folder):
+    def train(write):
+        run = Noise(join(), 100, weight_decay=0.0)
+        weight = run.model[0]
+        with quorate.distributed(run.model, run.optimizer, **STREAM) as loop:
+            for step in quorate.split_work(range(120)):
+                run.step()
+                write(step, weight.data, loop)
+        return weight.detach()
+
+    def prune(step, weight, loop, synchronizes=False):
+        if step == 60 and synchronizes:
+            loop.synchronize()
+        if step == 60:
+            weight[:10] = 1000
+
+    with warnings.catch_warnings(action="error"):
+        assert train(lambda step, weight, loop: weight.clamp_(-0.01, 0.01)).abs().max() <= 0.01 + 1e-9
+        assert train(lambda step, weight, loop: weight[:10].zero_())[:10].count_nonzero() == 0
+        assert train(partial(prune, synchronizes=True))[:10].mean() == pytest.approx(1000, abs=1)
+    with pytest.raises(QuorateError, match="was changed once"):
+        train(prune)
+
+
 def case_what_can_not_be_shortened_is_said(folder):
     rank = join()
     assert "shortens nothing" in listen(partial(take_steps, quorate.split_work(range(2))), program="diloco", period=2)
-    assert "has run out" in listen(partial(take_steps, quorate.split_work(each for each in range(12))))
+    with pytest.raises(QuorateError, match="different orders"):
+        listen(partial(take_steps, quorate.split_work(random.Random(rank).sample(range(200), 200))))
     assert "no step" in listen(lambda run: list(quorate.split_work(range(3))))
     assert "rank 0: 1" in listen(partial(take_steps, quorate.split_work(range(1 + rank))))
     with pytest.raises(QuorateError, match="run at once"):

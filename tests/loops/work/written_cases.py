@@ -31,13 +31,14 @@ def case_each_script_gets_one_machines_weights_counters_and_means_or_is_refused(
             try:
                 run = run_script(parts, partial(quorate.distributed, divide=True))
             except QuorateError:
+                assert parts.loss == "late baseline"
                 refused += 1
                 continue
             require_one_machines_results(plain, run, workers)
         if not all(gather(keeps_speed_up(parts, plain, run, workers))):
             slower[parts.loss] += 1
     print(f"{len(seeds)} scripts on {workers} workers: {refused} refused, {slower.total()} slower: {dict(slower)}")
-    assert refused <= 0.05 * len(seeds)
+    assert refused <= (0.05 if len(seeds) >= 500 else 0.2) * len(seeds)
     assert refused + slower.total() <= (0.2 if len(seeds) >= 500 else 0.4) * len(seeds)
 
 

@@ -119,6 +119,16 @@ LOSSES = {
         baseline = 0.5 * baseline + 0.5 * loss.item()
         """,
     ),
+    "late baseline": (
+        0.5,
+        """
+        loss = cross_entropy(model(text)['logits'], target)
+        backward(loss * (baseline if epoch else 1))
+        baseline = loss.item()
+        """,
+    ),
+    "late weights": (1, "loss = cross_entropy(model(text)['logits'], target)\nbackward(loss / (1 + epoch * index))"),
+    "counting hook": (0.5, "loss = cross_entropy(model(text)['logits'], target)\nbackward(loss / counters['calls'])"),
     "recurrent": (
         1,
         """
@@ -204,12 +214,14 @@ count = {self.count}
 texts = TEXTS[: {STEPS * self.count + self.rest}]
 data = {self.loader}
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
-counters = {{'deep': [{{'batches': 0}}]}}
+counters = {{'deep': [{{'batches': 0}}], 'calls': 0}}
 trainer = SimpleNamespace(state={{'steps': 0}})
 remainders, means, activations, recent = Counter(), [], [], deque(maxlen=3)
 tokens, baseline, state = 0, 0.0, None
 if {self.loss == "collected activations"}:
     model.body[1].register_forward_hook(lambda module, inputs, output: activations.append(output))
+if {self.loss == "counting hook"}:
+    model.head.register_forward_hook(lambda *_: counters.update(calls=counters['calls'] + 1))
 with distribute(model, optimizer):
     for epoch in range(EPOCHS):
         sums, losses = {{'epoch': {{'loss': 0.0}}}}, []
@@ -234,9 +246,9 @@ def run_script(parts, distribute=None):
     model = Model().double()
     settings = {"momentum": 0.9} if parts.optimizer == "SGD" else {}
     optimizer = getattr(torch.optim, parts.optimizer)(model.parameters(), 0.05, **settings)
-    passes = Counter()
-    model.body.register_forward_hook(lambda *_: passes.update(forward=1))
-    model.body[1].weight.register_hook(lambda _: passes.update(backward=1))
+    passes = []  # without numbers, or the model would count its calls, and so make all of them
+    model.body.register_forward_hook(lambda *_: passes.append("forward"))
+    model.body[1].weight.register_hook(lambda _: passes.append("backward"))
     names = globals() | {"model": model, "optimizer": optimizer, "backward": torch.Tensor.backward}
     names |= {"split": iter, "split_step": iter, "distribute": lambda *_: nullcontext(), "is_distributed": False}
     if distribute is not None:
@@ -244,7 +256,7 @@ def run_script(parts, distribute=None):
         names |= {"distribute": distribute, "is_distributed": True}
     exec(parts.write(), names)
     weights = nn.utils.parameters_to_vector(model.parameters()).tolist()
-    work = passes["forward"] + 2 * passes["backward"]
+    work = passes.count("forward") + 2 * passes.count("backward")
     return SimpleNamespace(weights=weights, counted=names["counted"], means=names["means"], work=work)
 
 
@@ -262,4 +274,4 @@ def keeps_speed_up(parts, plain, run, workers):
     return run.work <= 1.1 * plain.work * (whole + (1 - whole) * share)
 
 
-__all__ = ["DataLoader", "cross_entropy", "deque", "dist", "stdev"]  # for the scripts
+__all__ = ["Counter", "DataLoader", "cross_entropy", "deque", "dist", "stdev"]  # for the scripts
