@@ -225,6 +225,13 @@ def test_a_part_of_the_step_is_made_in_one_place(name):
     assert len([each for each in calls if not each.startswith("loops/ddp/")]) == 1, calls
 
 
+def test_only_one_folder_of_loops_reads_a_scripts_variables_or_source():
+    readers = {"f_locals", "gi_frame", "getgeneratorlocals", "get_referents", "get_objects", "getlines", "getsource"}
+    trees = {file: tree for file, tree in parse_package().items() if file.startswith("loops/")}
+    found = {file for file, tree in trees.items() for each in ast.walk(tree) if getattr(each, "attr", "") in readers}
+    assert {file.split("/")[1] for file in found} == {"script"}
+
+
 def list_attributes(kind: ast.ClassDef) -> set[str]:
     """Return the names that a class assigns in its body, or to `self`."""
     in_body = [each for each in kind.body if isinstance(each, ast.Assign | ast.AnnAssign)]

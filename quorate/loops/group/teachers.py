@@ -7,27 +7,13 @@ run's initial model, so that one counts.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator
-from traceback import walk_stack
-from typing import Any
-
 from torch import nn
 
-from quorate.core.library_files import is_library_file
 from quorate.loops.node.replicas import Replicas
 from quorate.loops.script.averages import AverageWatch
 from quorate.loops.script.checksums import compute_checksum
+from quorate.loops.script.frames import list_script_variables
 from quorate.loops.script.sharding import get_local
-
-
-def _list_variables() -> Iterator[tuple[str, Any]]:
-    """Yield the variables of the script's running functions, and then the global ones."""
-    frames = [each for each, _ in walk_stack(sys._getframe()) if not is_library_file(each.f_code.co_filename)]
-    for frame in frames:
-        yield from list(frame.f_locals.items())
-    for namespace in {id(each.f_globals): each.f_globals for each in frames}.values():
-        yield from list(namespace.items())
 
 
 class Teachers:
@@ -40,20 +26,20 @@ class Teachers:
 
     def end_step(self) -> None:
         """Look for moving averages."""
-        self._watch.end_step(_list_variables)
+        self._watch.end_step(list_script_variables)
 
     def average(self, replicas: Replicas, weight: float) -> None:
         """Average those that all workers have; all must call this.
 
         A slow worker may have made too few steps to notice one, so it is enough that any worker has.
         """
-        found = self._watch.list_averages(_list_variables()) if self._watch.has_averages else []
+        found = self._watch.list_averages(list_script_variables()) if self._watch.has_averages else []
         names = sorted({name for each in replicas.gather_json([each.name for each in found]) for name in each})
         if not names:
             return
         inside = {get_local(each).data_ptr() for each in (*self._model.parameters(), *self._model.buffers())}
         have_one_start = len(set(replicas.gather_json(self._initial))) == 1
-        copies = {each.name: each.tensors for each in self._watch.list_copies(_list_variables())}
+        copies = {each.name: each.tensors for each in self._watch.list_copies(list_script_variables())}
         for name in names:
             tensors = [each for each in copies.get(name, ()) if each.data_ptr() not in inside]
             tensors = [each for each in tensors if not each.is_inference() and 0 not in each.stride()]

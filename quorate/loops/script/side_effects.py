@@ -7,16 +7,14 @@ call were answered from memory.
 from __future__ import annotations
 
 import gc
-import sys
 from collections.abc import Iterator
 from queue import Queue
-from traceback import walk_stack
 from typing import Any
 
 from torch import Tensor, nn
 
-from quorate.core.library_files import is_library_file
 from quorate.core.torch_internals import TENSOR_TABLES, LoaderIterator
+from quorate.loops.script.frames import list_script_frames
 from quorate.loops.script.reachable import list_reachable
 
 _MOST_OBJECTS = 20_000
@@ -34,8 +32,7 @@ class SideEffects:
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module
-        frames = [each for each, _ in walk_stack(sys._getframe()) if not is_library_file(each.f_code.co_filename)]
-        roots = [value for each in frames for value in (*each.f_locals.values(), each.f_globals)]
+        roots = [value for each in list_script_frames() for value in (*each.f_locals.values(), each.f_globals)]
         self._objects = list_reachable([*roots, module], _MOST_OBJECTS, _is_of_script)
         self._known = set(map(id, self._objects))
         self._tensors = {id(tensor): tensor for each in self._objects for tensor in self._list_tensors(each)}

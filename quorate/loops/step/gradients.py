@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import fmean
-from traceback import walk_stack
 from typing import Any
 
 from torch import nn
@@ -13,14 +12,12 @@ from torch.optim import Optimizer
 
 from quorate.loops.node.replicas import Replicas
 from quorate.loops.parties.party import Party
+from quorate.loops.script.frames import is_within_function
 from quorate.loops.step.gain import AveragedGain
 from quorate.loops.step.reads import FirstRead
 from quorate.loops.step.sharing import Sharing
 
-
-def _is_clipping() -> bool:
-    """Return whether one of PyTorch's functions for clipping is running."""
-    return any(frame.f_code.co_name in ("clip_grad_norm_", "clip_grad_value_") for frame, _ in walk_stack(None))
+_CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
 
 
 class Gradients:
@@ -69,7 +66,7 @@ class Gradients:
 
     def _read(self, number: int, is_scaled: bool) -> None:
         # A `GradScaler` reads only once, and all must see its overflow. A log may read on one process alone.
-        if is_scaled or not self.is_deferred or (self.is_partial and _is_clipping()):
+        if is_scaled or not self.is_deferred or (self.is_partial and is_within_function(_CLIPPING)):
             self._exchange(number, is_scaled)
             self.after_exchange(number)
         else:

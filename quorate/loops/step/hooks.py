@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-import traceback
 from collections.abc import Callable, Generator
 from contextlib import ExitStack
 from functools import partial
@@ -14,6 +12,7 @@ from torch.optim import Optimizer
 
 from quorate.core.torch_internals import is_last_pre_hook, run_post_hook_first
 from quorate.loops.script.distributed_checkpoints import IS_MAKING_TEMPLATE
+from quorate.loops.script.frames import is_within_step
 from quorate.loops.script.hooks import replace_methods
 from quorate.loops.script.search import is_or_wraps
 
@@ -70,7 +69,7 @@ class StepHooks:
     def _begin(self, _: Optimizer, args: Any, kwargs: Any) -> Any:
         if IS_MAKING_TEMPLATE.get():
             return None
-        if self._step is not None and self._is_within_step():
+        if self._step is not None and is_within_step(self._optimizer):  # if not, its last step has raised an error
             self._nested += 1
             return None
         self._abandon()
@@ -82,11 +81,6 @@ class StepHooks:
         if "closure" in kwargs:
             return args, {**kwargs, "closure": closure}
         return (args[0], closure, *args[2:]), kwargs
-
-    def _is_within_step(self) -> bool:
-        """Return whether the optimizer itself is the caller; if not, its last step has raised an error."""
-        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-        return any("step" in each.f_code.co_name and each.f_locals.get("self") is self._optimizer for each in frames)
 
     def _end_update(self, *_: Any) -> None:
         if self._step is not None and not self._nested:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ import numpy as np
 import torch
 
 from quorate.core.global_generators import seed_all_temporarily, set_seed
+from quorate.loops.script.frames import list_generator_variables
 from quorate.loops.script.reachable import read_attributes
 from quorate.loops.script.seeds import OwnGenerator, Seed, use_seed, write_seed
 
@@ -28,7 +28,7 @@ def _list_members(value: Any) -> Sequence[Any]:
     if kind in (list, tuple, dict):
         return list(value.values() if kind is dict else value) if len(value) <= _MOST_ENTRIES else ()
     if kind is GeneratorType:
-        return list(inspect.getgeneratorlocals(value).values())
+        return list_generator_variables(value)
     return list(read_attributes(value).values())
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -15,6 +14,7 @@ from torch.utils.data import DataLoader
 
 from quorate.core.prng import Rand
 from quorate.loops.script.clock import Place
+from quorate.loops.script.frames import is_unused_generator
 from quorate.loops.script.hooks import replace_attributes
 from quorate.loops.script.values import copy_value, list_leaves
 from quorate.loops.work.common_draws import draw_in_common, find_generators, seed_generators
@@ -53,9 +53,7 @@ class Begun:
         self.iterable = iterable
         self._iterator = iterator
         self._items: list[Any] = []
-        self.is_new_generator = (
-            inspect.isgenerator(iterable) and inspect.getgeneratorstate(iterable) == inspect.GEN_CREATED
-        )
+        self.is_new_generator = is_unused_generator(iterable)
         """Whether the iterable is a generator that had not run before the pass."""
 
     def peek(self, count: int, seed: int) -> list[Any]:

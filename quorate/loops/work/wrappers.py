@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import itertools
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -22,6 +21,7 @@ from quorate.core.torch_internals import (
     restart_loading,
 )
 from quorate.loops.script import search
+from quorate.loops.script.frames import find_iterated, is_unused_generator, replace_argument
 from quorate.loops.work.loaders import keeps_position
 from quorate.loops.work.progress import ByIterator, Progress, advance
 
@@ -81,10 +81,6 @@ def find_first_count(iterable: Any) -> int | None:
     return None
 
 
-def _is_unused_generator(value: Any) -> bool:
-    return inspect.isgenerator(value) and inspect.getgeneratorstate(value) == inspect.GEN_CREATED
-
-
 def _find_loader(iterator: Any) -> DataLoader[Any]:
     """Return the loader of an iterator, or one like it if the script has kept none."""
     key = id(get_index_sampler(iterator))
@@ -142,8 +138,8 @@ def _look_into_sequence(iterator: Any, found: Unwrapped) -> None:
 
 def _look_into_method(generator: Any, found: Unwrapped) -> None:
     """Go on with the object whose `__iter__` has made an unused generator, if there is one."""
-    owner = inspect.getgeneratorlocals(generator).get("self")
-    if owner is None or generator.gi_code.co_name != "__iter__":
+    owner = find_iterated(generator)
+    if owner is None:
         return
     found.iterable = owner
     if not is_bar(owner) or not isinstance(owner.iterable, Iterator):
@@ -164,7 +160,7 @@ def unwrap(iterable: Any) -> Unwrapped:
             is_only_holder = _is_only_holder(found.counter)
             found.iterable, count = _read_counter(found.counter)
             found.start = count + (_COUNTS.get(found.counter) or 0)
-            if is_only_holder and _is_unused_generator(found.iterable):
+            if is_only_holder and is_unused_generator(found.iterable):
                 _look_into_method(found.iterable, found)
         else:
             break
@@ -205,20 +201,13 @@ def wrap_loader_within(generator: Any, wrap: Callable[[DataLoader[Any]], Any]) -
 
     Such a generator, as for a log, then runs once for each of this process's batches, and reads none ahead.
     """
-    if not _is_unused_generator(generator):
-        return False
-    frame = generator.gi_frame
-    variables = frame.f_locals
-    arguments = frame.f_code.co_varnames[: frame.f_code.co_argcount + frame.f_code.co_kwonlyargcount]
-    names = [each for each in arguments if _is_unused_loader(variables.get(each))]
-    if len(names) != 1:
-        return False
-    loader = variables[names[0]]
-    if isinstance(loader, LoaderIterator):  # as a generator expression has
-        variables[names[0]] = iter(wrap(rebuild_loader(loader)))
-    else:
-        variables[names[0]] = wrap(loader)
-    return True
+
+    def replace(loader: Any) -> Any:
+        if isinstance(loader, LoaderIterator):  # as a generator expression has
+            return iter(wrap(rebuild_loader(loader)))
+        return wrap(loader)
+
+    return replace_argument(generator, _is_unused_loader, replace)
 
 
 def show_progress(items: Iterator[tuple[int, Any]], bars: Sequence[Any]) -> Generator[tuple[int, Any]]:
