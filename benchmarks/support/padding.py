@@ -20,16 +20,19 @@ def _read_queued_seconds() -> float:
 
 
 class _Calls:
-    """Counts the forward passes that a model's layers really make; `split_work` answers a repeated one from memory."""
+    """Notices the forward passes that a model's layers really make; `split_work` answers a repeated one from memory.
+
+    It keeps no count, since a model whose calls are counted gets all of them.
+    """
 
     def __init__(self, model: nn.Module) -> None:
-        self.count = 0
+        self.last = object()
         for each in model.modules():
             if next(each.parameters(recurse=False), None) is not None:
                 each.register_forward_pre_hook(self._note)
 
     def _note(self, *_: Any) -> None:
-        self.count += 1
+        self.last = object()
 
 
 def pad_before_backward(model: nn.Module, compute_loss: Callable[..., Tensor], seconds: float) -> Callable[..., Tensor]:
@@ -37,11 +40,11 @@ def pad_before_backward(model: nn.Module, compute_loss: Callable[..., Tensor], s
     calls = _Calls(model)
 
     def compute(*arguments: Any) -> Tensor:
-        count = calls.count
+        last = calls.last
         began = time.thread_time()
         loss = compute_loss(*arguments)
         spare = max(0.0, seconds - 3 * (time.thread_time() - began))  # the backward pass takes twice as long
-        time.sleep(spare / 3 * (calls.count > count))
+        time.sleep(spare / 3 * (calls.last is not last))
         loss.register_hook(lambda _: time.sleep(2 * spare / 3))
         return loss
 
@@ -80,10 +83,10 @@ class Padding:
             return compute_loss(*arguments, **settings)
         self._owed = max(0.0, self._owed)
         self._queued = _read_queued_seconds()
-        count = self._calls.count
+        last = self._calls.last
         began = time.thread_time()
         loss = compute_loss(*arguments, **settings)
-        if self._calls.count == count:
+        if self._calls.last is last:
             return loss
         computed = self._over_forward * (time.thread_time() - began)
         self._spare = max(0.0, self._seconds - computed)

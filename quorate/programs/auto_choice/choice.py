@@ -367,10 +367,12 @@ class Chooser(Policy):
         sends for 2 (1 - 1 / k) times the time of one message, so its time only rises or only falls with k.
         """
         seconds = divided.seconds
-        if last.is_equivalent_to(divided):  # whose time has been measured, if it contradicted the forecast
+        is_settled = self.node.done > 2 * _TIMED
+        # A forecast of coded gradients may be off by as much, and their model is worth a few percent less.
+        margin = DIFFERS if divided.bits or (is_settled and last.keeps_gradients) else MARGIN
+        if is_settled and last.is_equivalent_to(divided):  # whose time has been measured
             seconds = max(seconds, last.seconds)
-        is_settled = last.keeps_gradients and self.node.done > 2 * _TIMED
-        margin = DIFFERS if is_settled else MARGIN
+            margin = MARGIN
         if margin * seconds < workers.step_seconds or not self._may_leave_steps_whole:
             return divided
         way = replace(divided, keeps_gradients=True, parts=1.0, seconds=workers.step_seconds)

@@ -238,7 +238,8 @@ class Policy(ABC):
         if timings is None or measures:
             timings = await self._measure(timings, limits, replace(way, seconds=taken))
             timings = follow_first_shard(self.training, timings)
-        way, timings = await self._pick_strategy(timings, limits, before)
+        last = replace(before, way=replace(way, seconds=taken)) if way.is_on_time else before
+        way, timings = await self._pick_strategy(timings, limits, last)
         way = follow_first_shard(self.training, way)
         timings = follow_first_shard(self.training, timings)
         if limits.compression < before.limits.compression and before.way.codec in LOW_RANK:
