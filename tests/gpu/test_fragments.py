@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.engines.processes.coroutines import completed_work, drive
 from quorate.exchange.codecs.int2 import Int2
@@ -95,15 +95,15 @@ def test_a_route_waits_for_the_copy_before_it_sends(parts, scatters):
     torch.testing.assert_close(average.cpu(), torch.full((len(view),), 0.5 if scatters else 1.0))
 
 
-def test_a_script_that_changes_only_signs_is_warned(parts):
+def test_a_script_that_changes_only_signs_is_noticed(parts):
     model, _, _ = parts
     model[0].weight.data.fill_(-1)
     writes = Writes(lambda: dict(model.named_parameters()))
     writes.note_update(stretch=2.0)
     writes.remember()
     model[0].weight.data.abs_()
-    with pytest.warns(QuorateWarning, match="`0.weight` was changed"):
-        writes.compare()
+    writes.compare()
+    assert writes.written == {"0.weight"}
 
 
 def test_rounds_are_forecast_to_cost_more_without_kernels_or_with_offload(parts, monkeypatch):

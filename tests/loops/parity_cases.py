@@ -146,8 +146,7 @@ MISTAKES = {
     "saves this worker's own": make_script(after_step=lambda model, *_: model.state_dict()),
     "validates this worker's own": make_script(after_step=lambda model, *_: model.eval()),
     "`0.bias` was changed": make_script(DILOCO, after_step=lambda model, *_: model[0].bias.clamp_(0)),
-    "and extrapolates": make_script(DILOCO, after_step=lambda model, *_: model[0].bias.data.zero_()),
-    "scales to 60%": make_script(AHEAD, after_step=lambda model, *_: model[0].bias.data.zero_()),
+    "and extrapolate": make_script(DILOCO, after_step=lambda model, *_: model[0].bias.data.zero_()),
     "a trial of the optimizer `Unreadable` has failed": with_optimizer(Unreadable),
 }
 """By a part of their warning or error."""

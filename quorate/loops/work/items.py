@@ -224,8 +224,10 @@ class Items:
     def length(self) -> int | None:
         """The number of items that one machine would get; None until it is known."""
         length = self._length
-        if self._stream is not None and (length is None or isinstance(self._iterable, Iterator)):
-            length = self._stream.length or length  # a loader's iterator also counts the batches that it has given
+        read = None if self._stream is None else self._stream.length
+        # The length of a loader's iterator includes the batches that it has given already.
+        if length is None or (read is not None and isinstance(self._iterable, Iterator)):
+            length = read
         return None if length is None else length - self._done
 
     @property

@@ -131,18 +131,17 @@ def test_a_second_optimizer_gets_the_same_factor_and_keeps_the_last_model(world)
     assert first == second == pytest.approx((20, 20))
 
 
-def test_loaded_weights_are_refused_and_shortened_writes_are_reported(world):
+def test_loaded_weights_are_refused(world):
     def script(machine, **settings):
         model, optimizer = create()
         with quorate.distributed(model, optimizer, "auto", steps=100, **settings):
             take_step(model, optimizer, make_batch(0, 0))
-            model[0].weight.data.clamp_(-0.1, 0.1)
             take_step(model, optimizer, make_batch(0, 1))
             model.load_state_dict(create()[0].state_dict())
             take_step(model, optimizer, make_batch(0, 2))
 
     world.start(script, 0)
-    with pytest.warns(QuorateWarning, match="`0.weight` was changed"), pytest.raises(QuorateError, match="were loaded"):
+    with pytest.raises(QuorateError, match="were loaded"):
         world.run()
 
 

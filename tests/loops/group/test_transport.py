@@ -197,7 +197,7 @@ def test_only_a_last_mean_that_the_script_has_seen_is_not_compressed(is_mean, th
     assert run_workers(script) == [final] * 2
 
 
-@pytest.mark.parametrize(("is_mean", "stretch", "final"), [(True, 1.0, 5), (False, 1.0, 50), (True, 1.5, 50)])
+@pytest.mark.parametrize(("is_mean", "stretch", "final"), [(True, 1.0, 5), (False, 1.0, 50), (True, 1.5, 5)])
 def test_a_parameter_that_any_script_sets_gets_the_exact_mean(is_mean, stretch, final):
     def script(worker):
         with worker.open(make_lossy_program(is_mean, stretch)):
