@@ -14,6 +14,7 @@ from numbers import Number
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from quorate.core.library_files import is_library_file
@@ -23,6 +24,7 @@ from quorate.loops.script.reachable import list_reachable, read_attributes
 from quorate.loops.script.sharding import get_local
 
 _MOST_OBJECTS = 20_000
+_LONGEST = 2_000  # entries of a container that is not taken for data
 _CONTAINERS = (dict, list, deque, set)
 _FOLLOWED = (*_CONTAINERS, tuple, nn.Module, CellType, MethodType, SimpleNamespace, partial)
 
@@ -32,7 +34,9 @@ def _is_of_script(value: Any) -> bool:
     kind = type(value)
     if kind is FunctionType:
         return not is_library_file(value.__code__.co_filename)
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    if kind in (*_CONTAINERS, tuple):
+        return len(value) <= _LONGEST
+    file = getattr(sys.modules.get(str(kind.__module__)), "__file__", None)
     return issubclass(kind, _FOLLOWED) or (isinstance(file, str) and not is_library_file(file))
 
 
@@ -52,7 +56,7 @@ class ModuleState:
     def __init__(self, module: nn.Module) -> None:
         self._module = module
         # The script's variables are reached through the functions of the module's classes and hooks.
-        methods = [type(each).forward for each in module.modules()]
+        methods = [getattr(type(each), "forward", None) for each in module.modules()]  # TorchScript hides it
         self._holders = list_reachable([module, *dict.fromkeys(methods)], _MOST_OBJECTS, _is_of_script)
         self._norms = [each for each in module.modules() if isinstance(each, AnyBatchOrInstanceNorm) and each.momentum]
         own = set(map(id, (*module.parameters(), *module.buffers())))
@@ -64,6 +68,7 @@ class ModuleState:
     def _describe(self) -> list[Any]:
         owners = [each for each in self._module.modules() if each not in self._norms]
         buffers = [get_local(each) for owner in owners for each in owner.buffers(recurse=False)]
+        buffers = [each for each in buffers if each.layout == torch.strided]  # a sparse one may be a huge graph
         checksums = compute_checksums(buffers) if buffers else []
         return [checksums, list(map(count_writes, self._tensors)), list(map(_list_numbers, self._holders))]
 

@@ -172,6 +172,14 @@ def test_a_hook_that_counts_in_a_variable_of_the_script_gets_all_calls():
     assert count == 7
 
 
+def test_a_model_with_a_sparse_buffer_is_repeated():
+    script = Script()
+    script.model.register_buffer("graph", torch.sparse_coo_tensor(size=(10**6, 10**6), check_invariants=True))
+    with script.open():
+        results, calls = script.compare(lambda x: train(script.model(x).sum()))
+    assert (results, calls) == (results[:1] * 4, 0)
+
+
 def test_a_cache_and_batch_norm_are_repeated_and_its_batches_are_counted():
     model = nn.Sequential(Counting(lambda self: setattr(self, "rows", 1000 + 5)), nn.BatchNorm1d(2))
     with Script(model).open() as script:
