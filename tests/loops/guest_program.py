@@ -238,17 +238,6 @@ def sparse_gradients_are_unscaled_as_by_ddp():
     assert_same(run(False), run(True), exact=False)
 
 
-@case
-def reading_gradients_twice_in_a_local_step_is_reported():
-    model, optimizer = create()
-    loop = quorate.distributed(model, optimizer, "local_sgd", period=2)
-    with pytest.warns(QuorateWarning, match="counts as a step"), loop:  # noqa: PT031
-        for step in range(4):
-            compute_loss(model, step).backward()
-            model[0].weight.grad.norm()
-        optimizer.step()
-
-
 SETTINGS = (
     ("diloco", {"period": 4}),
     ("diloco", {"period": 2, "fragments": 2, "codec": {"name": "top_k", "ratio": 0.3}}),

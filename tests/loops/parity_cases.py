@@ -212,13 +212,6 @@ def freeze_a_bias(model):
     return torch.optim.SGD(model.parameters(), 0.05)
 
 
-def read_and_repeat(optimizer, closure):
-    closure()
-    optimizer.param_groups[0]["params"][0].grad.norm()
-    closure()
-    optimizer.step()
-
-
 class TwoGradients(torch.optim.SGD):
     def step(self, closure=lambda: None):
         closure()
@@ -253,7 +246,6 @@ DIFFERENCES = {
         "several gradients",
         "",
     ),
-    "as SAM does": (make_script(step=read_and_repeat), "counts as a step", ""),
     "writes to weights": (
         make_script(LOCAL | {"steps": None}, after_step=lambda model, *_: model[0].bias.zero_()),
         "",

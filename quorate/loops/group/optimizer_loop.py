@@ -40,7 +40,6 @@ from quorate.loops.script.model_views import ParametersView
 from quorate.loops.script.rate_changes import find_rate_changes
 from quorate.loops.script.sharding import get_local
 from quorate.loops.script.wrappers import _name_parameters
-from quorate.loops.script_warnings import warn_in_script
 from quorate.loops.step.gradients import Gradients
 from quorate.loops.step.gradients_view import GradientsView, Marks
 from quorate.loops.step.watched import WatchedScript
@@ -85,7 +84,7 @@ class StepRecord:
     """The last one whose update was that of averaged gradients."""
     last_synchronised: int = 0
     skipped: int = 0
-    """Those whose gradients the script has read, but not used; -1 once it has been warned of that."""
+    """Those whose gradients the script has read, but not used."""
     has_updated: bool = False
     is_apart: bool = False
     """Whether each worker has made the last ones alone. Their models then differ if a device is not deterministic."""
@@ -352,6 +351,22 @@ class OptimizerLoop:
         self._sender.cancel()
         self._coded.cancel()
 
+    @property
+    def _steps_locally(self) -> bool:
+        return self.traits.steps_locally or self.training.stream.is_on
+
+    def note_read(self, is_scaled: bool) -> None:
+        """Exchange the gradients that the script reads, unless they stay this worker's own.
+
+        A local step then begins only with `optimizer.step()`, since the script may first compute other gradients at
+        other weights, as SAM does. But a `GradScaler` may leave out that call, and a node's processes step together.
+        """
+        is_node = self.equal.replicas is not self.everyone or self._script.division.joins_node
+        if self._steps_locally and not (is_scaled or is_node):
+            self._reads.unmark()
+        else:
+            self.exchange(is_scaled)
+
     @torch.no_grad()
     def exchange(self, is_scaled: bool = False) -> None:
         """Pass the gradients to the program, and replace them with those for its next update, or with 0 if none is due.
@@ -363,7 +378,7 @@ class OptimizerLoop:
             return
         record = self.record
         if not self._reads.is_continued:
-            self._warn_of_skipped_step()
+            self._count_skipped_step()
         self.finish_step()
         self._reads.is_continued = False
         self._reads.unmark()
@@ -543,19 +558,16 @@ class OptimizerLoop:
         sharing.exchange(self._number, self.steps - 1, self.record.is_scaled)
         self.training.data.are_data_alike = sharing.shared[self._number].are_alike
 
-    def _warn_of_skipped_step(self) -> None:
-        """Warn once if the loop often reads gradients, and then computes new ones instead of making a step."""
-        if self.record.skipped < 0 or not self.traits.steps_locally or not self._request.is_update:
+    def _count_skipped_step(self) -> None:
+        """Raise if a node often reads gradients, and then computes new ones instead of making a local step."""
+        if not self._steps_locally or not self._request.is_update:
             return
         self.record.skipped += 1
         if self.record.skipped >= max(3, self.steps / 3):  # a loop may skip a bad step now and then
-            self.record.skipped = -1
-            warn_in_script(
-                "the loop often reads gradients and computes new ones without `optimizer.step()` in between, which"
-                f" `{self.name or 'this program'}` counts as a step, so it may synchronise there;"
-                " unless it skips steps on purpose,"
-                " read gradients only after the last `backward()` of a step, or use `synchronous_sgd`."
-                " An optimizer that is created within the `with` needs a `with` of its own"
+            raise QuorateError(
+                "the loop often reads gradients and computes new ones without `optimizer.step()` in between, as SAM"
+                " does. On a node of several processes, that counts as a step, so an average may come between them",
+                'use "synchronous_sgd", or read the gradients only after the last `backward()` of a step',
             )
 
     def _replace_gradients(self, unless: Tensor | None) -> None:

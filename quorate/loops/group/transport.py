@@ -260,7 +260,7 @@ class GroupTransport:
 
     def exchange(self, optimizer: int, is_scaled: bool) -> None:
         """Run the optimizer's program until it needs an update."""
-        self.loops[optimizer].exchange(is_scaled)
+        self.loops[optimizer].note_read(is_scaled)
 
     def before_update(self, optimizer: int) -> Proposal:
         """Return the factors that the program has set."""

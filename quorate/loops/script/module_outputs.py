@@ -31,8 +31,8 @@ _MOST_LEAVES = 100_000  # of a call's arguments
 _LONGEST_GAP = 3  # iterations between regular calls; the code before and after an inner loop counts as two
 _TOLD_MISSES = 16
 _OTHER_INPUTS = (
-    "gets other inputs in each; if these are batches, take them from a `DataLoader`, or draw them from the global"
-    " random generators"
+    "gets other inputs in each, such as a number that follows the index, or batches that come neither from a"
+    " `DataLoader` nor from the global random generators"
 )
 _OUTERMOST: ContextVar[ModuleOutputs | None] = ContextVar("module outputs", default=None)
 

@@ -173,6 +173,5 @@ class TimeReport:
         if workers > _MANY and made < _SHORT_RUN and not is_exact:
             text += f". With over {_MANY} workers, so short a run may end a few percent worse than one machine's"
         if gain > _NO_GAIN and not is_exact:
-            text += f". If the model is worse, pass `max_gain={sqrt(gain):.1f}` to `quorate.distributed`"
-            text += ", which limits the work of a step"
+            text += f". If the model is worse, set `max_gain={sqrt(gain):.1f}`, which limits the work of a step"
         self._processes.log(text)

@@ -62,9 +62,11 @@ class StepWatch:
     def note_backward(self) -> None:
         """Note a call of `backward()`."""
         reads = self._gradients.reads
-        for each in reads:
-            each.is_continued |= each.is_exchanged and _has_gradients([each.optimizer])
-            self.reads_early |= each.is_continued
+        for number, each in enumerate(reads):
+            adds = each.is_exchanged and _has_gradients([each.optimizer])
+            self.reads_early |= adds
+            # A second gradient of one iteration, as in SAM, belongs to the same step.
+            each.is_continued |= adds or (each.is_exchanged and number in self.exchanged)
         if self._is_undecided and _has_gradients([reads[0].optimizer]):
             self.reads_early = True
             self.observed.problem = READS_EARLY

@@ -64,6 +64,13 @@ class Begun:
             self._items = list(islice(self._iterator, count))
         return self._items
 
+    def exhaust(self, most: int, seed: int) -> None:
+        """Leave an iterator at its end, as one machine's loop would. One that resets itself may be in a later lap."""
+        if isinstance(self.iterable, Iterator):
+            with draw_in_common() as reseed:
+                reseed(seed)
+                deque(islice(self.iterable, most + 1), maxlen=0)
+
     def forget(self) -> None:
         """Let the first pass begin anew."""
         self._iterator = None

@@ -464,6 +464,9 @@ class Work:
                     if self._is_open:
                         self._pauses.end_iteration()
                 del pair
+        if isinstance(data, Begun):
+            seed = Rand(passes.place.seed).fold("end", self._begun).seed
+            data.exhaust(max(items.length or 0, find_length(data.iterable) or 0), seed)
         if follows_iterator and self._has_read_iterator and items.length == 0:
             raise QuorateError(*_USED_UP)
         self.script.clock.cursor = []

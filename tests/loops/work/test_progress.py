@@ -149,6 +149,31 @@ def test_a_pass_that_finds_its_iterator_used_up_is_named():
         run(EPOCHS.format(leave="break"), map(int, range(30)), gain=1)
 
 
+class Resetting:
+    def __init__(self):
+        self.index = 0
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        self.index = (self.index + 1) % 22
+        if not self.index:
+            raise StopIteration
+        return self.index
+
+
+class SizedResetting(Resetting):
+    def __len__(self):
+        return 21
+
+
+@pytest.mark.parametrize("kind", [Resetting, SizedResetting])
+def test_an_iterator_that_resets_itself_has_whole_epochs(kind):
+    seen, _ = run(EPOCHS.format(leave="pass"), kind(), gain=2)
+    assert list(map(len, seen)) == [21] * 4
+
+
 def test_a_worker_goes_through_its_own_items_of_an_iterator_again_if_they_fit_in_memory(monkeypatch):
     text = "for index, (item, _) in split(enumerate(batches)):\n    step()\n    seen.append((index, item))"
     seen, _ = run(text, zip(range(24), range(24), strict=True), gain=1)

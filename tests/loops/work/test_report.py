@@ -74,8 +74,8 @@ def test_one_machine_needs_the_own_time_and_a_median_step_for_each_skipped_one()
     run.train(4)
     assert run.finish() == (  # 20 + 15 * 2 seconds
         "finished: 5 steps did the work of 20 in 21 s. One process alone would need about 50 s. That is a speed-up"
-        " of 2.38 at most, since the work of a step is an estimate. If the model is worse, pass `max_gain=2.0` to"
-        " `quorate.distributed`, which limits the work of a step"
+        " of 2.38 at most, since the work of a step is an estimate. If the model is worse, set `max_gain=2.0`,"
+        " which limits the work of a step"
     )
     run.report.shares_cpu = True
     assert "2.38 at most, since that estimate comes from steps in which the workers shared" in run.finish()

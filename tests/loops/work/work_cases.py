@@ -290,6 +290,31 @@ def case_a_constraint_holds_in_a_stream_and_a_single_write_needs_an_average(fold
         train(prune)
 
 
+def case_two_gradients_for_one_update_are_one_step_with_no_average_between(folder):
+    def train(distribute, is_sharpness_aware):
+        run = Noise(join(), 100, kind=torch.optim.SGD, weight_decay=0.0, momentum=0.9)
+        weight = run.model[0]
+        with distribute(run.model, run.optimizer) as loop:
+            for _ in quorate.split_work(range(60)):
+                if is_sharpness_aware:
+                    (weight[join()] + weight.sum()).backward()
+                    before = weight.data.clone()
+                    weight.data.add_(weight.grad / weight.grad.norm())
+                    run.optimizer.zero_grad()
+                run.backward(drift=1.0)
+                if is_sharpness_aware:
+                    weight.data.copy_(before)
+                run.optimizer.step()
+                run.optimizer.zero_grad()
+        assert loop.steps == 60
+        return weight.detach()
+
+    # The gradient is the same at all weights, so the first one changes nothing.
+    stream = partial(quorate.distributed, **STREAM)
+    torch.testing.assert_close(train(stream, True), train(stream, False))
+    train(quorate.distributed, True)
+
+
 def case_what_can_not_be_shortened_is_said(folder):
     rank = join()
     assert "shortens nothing" in listen(partial(take_steps, quorate.split_work(range(2))), program="diloco", period=2)
