@@ -145,8 +145,6 @@ MISTAKES = {
     "would be undone": make_script(after_step=step_within_average),
     "saves this worker's own": make_script(after_step=lambda model, *_: model.state_dict()),
     "validates this worker's own": make_script(after_step=lambda model, *_: model.eval()),
-    "`0.bias` was changed": make_script(DILOCO, after_step=lambda model, *_: model[0].bias.clamp_(0)),
-    "and extrapolate": make_script(DILOCO, after_step=lambda model, *_: model[0].bias.data.zero_()),
     "a trial of the optimizer `Unreadable` has failed": with_optimizer(Unreadable),
 }
 """By a part of their warning or error."""
@@ -245,6 +243,11 @@ DIFFERENCES = {
         with_optimizer(TwoGradients, step=lambda each, closure: each.step(closure)),
         "several gradients",
         "",
+    ),
+    "writes to weights under": (
+        make_script(DILOCO, after_step=lambda model, *_: model[0].bias.data.zero_()),
+        "and extrapolate",
+        "and extrapolate",
     ),
     "writes to weights": (
         make_script(LOCAL | {"steps": None}, after_step=lambda model, *_: model[0].bias.zero_()),

@@ -135,30 +135,22 @@ def case_diloco_may_finish_its_rounds_as_a_server_does(folder):
         torch.testing.assert_close(scripts.flatten(model.state_dict()), expected, rtol=0, atol=1e-10)
 
 
-def case_lookahead_warns_of_writes_between_steps(folder):
-    join()
-    writes = (nn.init.zeros_, lambda each: each.data[1, 1].zero_(), lambda each: each.detach().copy_(each.data.flip(0)))
-    for steps, write in itertools.product((0, 2), writes):
+def case_lookahead_refuses_a_single_write_unless_an_average_follows(folder):
+    def run(write, synchronises):
         model, optimizer = create()
         with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1) as loop:
             train(model, optimizer, range(2))
             write(next(model.parameters()))
-            with pytest.warns(UserWarning, match="scales to 71%"):  # noqa: PT031
-                train(model, optimizer, range(steps))
+            if synchronises:
                 loop.synchronize()
+            train(model, optimizer, [step % 2 for step in range(10)])
 
-
-def case_lookahead_warns_of_a_write_just_before_the_update(folder):
     join()
-    model, optimizer = create()
-    weight = next(model.parameters())
-    with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1):
-        train(model, optimizer, range(2))
-        weight.sum().backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        weight.data.mul_(0.5)
-        with pytest.warns(UserWarning, match="after step 2, which streaming"):
-            optimizer.step()
+    writes = (nn.init.zeros_, lambda each: each.data[1, 1].zero_(), lambda each: each.detach().copy_(each.data.flip(0)))
+    for write in writes:
+        run(write, synchronises=True)
+        with pytest.raises(QuorateError, match="changed once outside the optimizer, after step 2"):
+            run(write, synchronises=False)
 
 
 def case_lookahead_keeps_writes_at_the_start_and_after_a_synchronisation(folder):

@@ -27,6 +27,11 @@ _COMPARISONS: WeakKeyDictionary[ProcessNode, Iterator[int]] = WeakKeyDictionary(
 unequal.
 """
 _END_OF_PASS = "the end of a pass"
+_OTHER_PASSES = (
+    "the processes' passes differ in length, and each process has had a shorter one, as if they read their files in"
+    " different orders. The run would make more steps than one machine, and its schedule would end too early",
+    "shuffle the files alike on all processes, as by `random.Random(epoch).shuffle(files)`",
+)
 
 
 def draw_number(node: ProcessNode) -> int:
@@ -63,6 +68,7 @@ class Rendezvous:
         self.attendance = Attendance(self._node, number, self._count_steps, self._catching_up.pass_step)
         self.is_meeting = False
         self._has_ended_pass = False
+        self._shorter: set[int] = set()  # the ranks that have had a shorter pass than another
         self._met_at = dict.fromkeys(loops, 0)  # the steps when all processes last waited for each other
 
     def _count_steps(self) -> list[int]:
@@ -94,8 +100,17 @@ class Rendezvous:
             waits = not (streams and is_regular) or self._common.is_average_due() or self._node._are_positions_requested
             self._has_ended_pass = True
             meeting = self._attend(partial(self.attendance.meet, _END_OF_PASS, waits=waits))
+            if meeting.is_complete:
+                self._compare_passes(meeting)
             if meeting.is_complete and self._common.is_average_due():
                 self._common.give_all_one_model(is_last=False)
+
+    def _compare_passes(self, meeting: Meeting) -> None:
+        """Raise unless the run has the length of some process's script; a pass lasts as long as the longest."""
+        lengths = {rank: each.notes["length"] for rank, each in meeting.arrivals.items()}
+        self._shorter.update(rank for rank, length in lengths.items() if length < max(lengths.values()))
+        if len(self._shorter) == self._node.size:
+            raise QuorateError(*_OTHER_PASSES)
 
     def _end_sharded_pass(self) -> None:
         """Average if that is cheap; all processes have made the same steps, as FSDP2 needs."""
@@ -166,7 +181,8 @@ class Rendezvous:
         clock = self._script.clock
         time_before = clock.time
         self.is_meeting = True
-        meeting = meet({"time": clock.time, "credit": clock.credit, "passed": self.attendance.passed})
+        notes = {"time": clock.time, "credit": clock.credit, "passed": self.attendance.passed}
+        meeting = meet(notes | {"length": clock.pass_length})
         self.is_meeting = False
         self._catching_up.finish(meeting)
         if len(meeting.arrivals) > 1:

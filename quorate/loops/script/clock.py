@@ -99,6 +99,8 @@ class Clock(WorkClock):
         self.made = 0
         """The steps that this process has made itself."""
         self.passes = 0
+        self.pass_length = 0
+        """The iterations of the last pass that has come to its end."""
         self.due = 0.0
         """The time that the other workers have reached, if they don't wait for this one."""
         self.is_behind = False

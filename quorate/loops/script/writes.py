@@ -15,6 +15,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import count_writes, sum_magnitudes_of_each
 from quorate.loops.script.sharding import get_local, is_sharded
+from quorate.loops.script_warnings import warn_in_script
 
 _STEPS_BETWEEN_READS = 64  # of a result on a GPU, for which the host must wait
 _STEPS_TO_RECUR = 8  # a bound may not be reached in every step
@@ -54,6 +55,9 @@ class Writes:
         self._writes: dict[str, int] = {}
         self._unread: list[_Comparison] = []
         self._remembered = 0
+        self.may_be_fault = False
+        """Whether a write only gets a warning, since a server recovers a worker whose memory has failed."""
+        self._has_warned = False
         self._counted: set[str] = set()  # the parameters to which PyTorch has counted a write before the last step
         self._recurring: set[str] = set()
         self._single: dict[str, int] = {}  # the step after which each was changed, until that happens again
@@ -136,6 +140,8 @@ class Writes:
         self.forget()
         if is_due and self._unread:
             self._read_comparisons(extrapolates)
+        if is_last:  # the average that follows has the written parameters exactly
+            self._single = {name: step for name, step in self._single.items() if step < self._steps}
         if not self._unread:
             self._require_recurrence()
 
@@ -160,22 +166,30 @@ class Writes:
 
     def _note_change(self, name: str, step: int, extrapolates: bool) -> None:
         if extrapolates:
-            raise QuorateError(
+            self._refuse(
                 f"`{name}` was changed outside the optimizer after step {step}, which the outer optimizer would take"
                 " for progress and extrapolate",
                 'use "auto" or "local_sgd"; in a process group, `load_state_dict` continues from other weights',
             )
-        if step - self._single.get(name, step) in range(1, _STEPS_TO_RECUR + 1):
+        elif step - self._single.get(name, step) in range(1, _STEPS_TO_RECUR + 1):
             self._recurring.add(name)
         elif self._stretch != 1:
             self._single.setdefault(name, step)
 
     def _require_recurrence(self) -> None:
         self._single = {name: step for name, step in self._single.items() if name not in self._recurring}
-        for name, step in self._single.items():
+        for name, step in list(self._single.items()):
             if self._steps >= step + _STEPS_TO_RECUR:
-                raise QuorateError(
+                del self._single[name]
+                self._refuse(
                     f"`{name}` was changed once outside the optimizer, after step {step}. A stream takes that for"
                     " progress, and lets only a part of it reach the average",
                     'in a process group, call `loop.synchronize()` just before the change; or use "synchronous_sgd"',
                 )
+
+    def _refuse(self, problem: str, remedy: str) -> None:
+        if not self.may_be_fault:
+            raise QuorateError(problem, remedy)
+        if not self._has_warned:
+            self._has_warned = True
+            warn_in_script(f"{problem}; {remedy}")

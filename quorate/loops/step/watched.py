@@ -137,6 +137,8 @@ class WatchedScript:
     def watch(self, transport: Transport, gradients: Gradients, stack: ExitStack) -> None:
         """Start a transport, and register the hooks on the model; closing `stack` removes them."""
         self._transport = transport
+        for each in self.writes:
+            each.may_be_fault = transport.has_server
         self.loads.watch(self.model, stack)
         self.first_batch = FirstBatch(self.model, lambda wrapper: None)
         stack.callback(self.first_batch.close)

@@ -394,6 +394,8 @@ class Divider:
         was_observing = division.is_observing
         is_expected = self._is_first_of_pass or position + 1 == self.step.stop
         self._is_first_of_pass = False
+        if self._script.clock.made > self._made + 1:
+            observed.most_calls = 0
         if self.repeats.outputs.has_collectives:
             observed.problem = COMMUNICATES
         rows = self._items.count_rows(0) if division.may_cut and isinstance(self._items, OrderedItems) else 0
@@ -548,6 +550,7 @@ class Divider:
 
     def _record(self, number: int) -> None:
         """Keep the exchanged gradients for the repeats, so that all workers see the same norms and overflows."""
+        self._watch.observed.callers.clear()
         if self.may_repeat_step and number in self._unrecorded:
             self._unrecorded.remove(number)
             self._script.repeated_steps.record(number)

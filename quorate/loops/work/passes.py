@@ -104,6 +104,7 @@ class Passes:
                     position = yield from self._sit_out(position, items, number)
                 if clock.made == made and (is_real or position == items.length):
                     self.is_regular &= position == first
+                    clock.pass_length = position
                     self._end_without_step(position > first, position, items.length, clock.made - made_before)
                     return
                 stride = Stride(position - first, clock.made - made)

@@ -27,7 +27,7 @@ def split_step[Item](micro_batches: Iterable[Item]) -> Iterable[Item]:
         >>> model = nn.Linear(64, 1)
         >>> optimizer = torch.optim.AdamW(model.parameters())
         >>> calls = []
-        >>> hook = model.register_forward_hook(lambda *_: calls.append(1))
+        >>> hook = model.register_forward_hook(lambda *_: calls.append(None))
         >>> with quorate.distributed(model, optimizer, divide=True):
         ...     for step in quorate.split_work(range(10)):
         ...         optimizer.zero_grad()

@@ -52,7 +52,8 @@ class Observed:
         problem: Why its micro-batches can't be divided.
         has_inner_steps: Whether another optimizer has stepped, so that the iterations are no micro-batches.
         has_collectives: Whether it has made a collective call before its last micro-batch.
-        callers: The lines that have called `backward()`.
+        callers: The lines that have called `backward()` since the last exchange of any gradients.
+        most_calls: The most calls of one line between two exchanges; 0 if an iteration has several steps.
     """
 
     items: int = 0
@@ -62,6 +63,7 @@ class Observed:
     has_inner_steps: bool = False
     has_collectives: bool = False
     callers: Counter[Hashable] = field(default_factory=Counter)
+    most_calls: int = 0
 
 
 class StepShape:
@@ -191,8 +193,8 @@ class StepShape:
         self._settle(step.items)
         if self._division.may_cut and not rows:
             self._tell(_NO_ROWS)
-        if step.items == 1 and (count := max(step.callers.values(), default=0)) > 1:
-            self._tell(_INNER_LOOP.format(count=count))
+        if step.items == 1 and step.most_calls > 1:
+            self._tell(_INNER_LOOP.format(count=step.most_calls))
 
     def end_check(self, problem: str | None, items: int, is_compared: bool) -> None:
         """Take the result of `find_problem` for a step with a number of iterations.

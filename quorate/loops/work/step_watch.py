@@ -76,7 +76,9 @@ class StepWatch:
         self._is_undecided = False
         self._has_backward = True
         if self._collectives is not None:
-            self.observed.callers[find_caller()] += 1
+            observed = self.observed
+            observed.callers[find_caller()] += 1
+            observed.most_calls = max(observed.most_calls, *observed.callers.values())
 
     @contextmanager
     def watch_backward(self) -> Iterator[None]:

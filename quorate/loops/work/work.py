@@ -66,8 +66,13 @@ _WHOLE_LOADER = (
 _OTHER_ORDER = (
     "the processes have the same data in different orders, so in a pass, some samples would train twice, and others not"
     " at all",
-    "seed the shuffle before it happens, as by `random.seed(0)`, and sort lists of files and sets. If independent draws"
-    ' are good enough, pass `data="same"` to `quorate.distributed`',
+    "give the shuffle a seed, as by `random.seed(0)` before it or by `.shuffle(seed=0)` for a data set, and sort lists"
+    ' of files and sets. If independent draws are good enough, add the setting `data="same"`',
+)
+_BARE_OFFSETS = (
+    "the loop's only variable is an offset into the data. Each worker gets other offsets, and some of them twice, so a"
+    " log, validation or save under a condition on that variable would come at wrong times",
+    "write `for index, offset in quorate.split_work(enumerate(range(...)))`, and use `index` in conditions",
 )
 _MERGED_STEPS = (
     "each process has its own part of the data, and the scheduler is called {processes} times in each step. One step"
@@ -376,6 +381,8 @@ class Work:
             schedulers = self._objects.list_schedulers(self.script.optimizers) if is_first else []
             items = self._run_as_it_is(data, progress, Schedulers(schedulers))
         else:
+            if isinstance(iterable, range) and iterable.step > 1 and start is None and self._own is None:
+                raise QuorateError(*_BARE_OFFSETS)
             if is_first:
                 self._begin_script(passes, is_counting)
             # A loop over steps may draw its batches between the passes, too, and these must differ.

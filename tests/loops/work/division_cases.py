@@ -291,6 +291,8 @@ def case_an_inner_loop_is_told_of_split_step(folder):
     join()
     text = write_loop("for each in batch.split(2): run.loss(each, 'mean').backward()", "True", size=8)
     assert "quorate.split_step" in run_with_log(text, EXACT)[1]
+    steps = "for each in batch.split(2): run.loss(each, 'mean').backward(); optimizer.step(); optimizer.zero_grad()"
+    assert "quorate.split_step" not in run_with_log(write_loop(steps, "False", size=8), EXACT)[1]
 
 
 def case_another_accumulation_in_a_later_epoch_is_followed(folder):

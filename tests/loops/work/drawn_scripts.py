@@ -119,8 +119,9 @@ class Habits(NamedTuple):
         draws = random.Random(seed)
         loader = list(LOADERS)[seed % len(LOADERS)]
         flags = [draws.random() < 0.5 for _ in range(3)]
+        has_index = flags[0] or loader == "offsets"
         return cls(
-            *(loader, draws.choice(list(SCHEDULERS)), flags[0], draws.choice([1, 1, 2]), draws.choice([5, 7, 11, 20])),
+            *(loader, draws.choice(list(SCHEDULERS)), has_index, draws.choice([1, 1, 2]), draws.choice([5, 7, 11, 20])),
             *(*flags[1:], draws.random() < 0.3, draws.choice(["never", "never", "by validation", "by rank"])),
         )
 

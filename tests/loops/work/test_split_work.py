@@ -125,7 +125,6 @@ def train(worker, items, is_last=lambda item: False):
     [
         (lambda: range(3, 17), [3, 4, 11, 15, 16]),
         (lambda: itertools.count(3), [3, 4, 11, 15]),
-        (lambda: range(8, 80, 2), [8, 10, 12, 14, 16]),
         (lambda: itertools.count(0, 2), [0, 8, 16]),
     ],
 )
@@ -133,6 +132,15 @@ def test_consecutive_numbers_are_steps_and_others_are_dealt_out(make, expected):
     worker = Worker()
     with worker.open():
         assert train(worker, quorate.split_work(make()), lambda item: item >= 16) == expected
+
+
+def test_offsets_need_an_index_for_the_scripts_conditions():
+    worker = Worker()
+    with worker.open():
+        seen = train(worker, quorate.split_work(enumerate(range(8, 80, 2))), lambda item: item[1] >= 16)
+        assert [offset for _, offset in seen] == [8, 10, 12, 14, 16]
+        with pytest.raises(QuorateError, match="use `index` in conditions"):
+            train(worker, quorate.split_work(range(8, 80, 2)))
 
 
 @pytest.mark.integration

@@ -315,6 +315,17 @@ def case_two_gradients_for_one_update_are_one_step_with_no_average_between(folde
     train(quorate.distributed, True)
 
 
+def case_files_in_different_orders_are_refused_and_a_process_may_always_have_less(folder):
+    def read_files(lengths, run):
+        for length in lengths:
+            take_steps(quorate.split_work(range(length)), run)
+
+    rank = join()
+    assert "rank 0: " in listen(partial(read_files, [4 + 3 * rank] * 2), max_gain=1)
+    with pytest.raises(QuorateError, match="read their files in different orders"):
+        listen(partial(read_files, [[4, 7], [7, 4]][rank]), max_gain=1)
+
+
 def case_what_can_not_be_shortened_is_said(folder):
     rank = join()
     assert "shortens nothing" in listen(partial(take_steps, quorate.split_work(range(2))), program="diloco", period=2)
