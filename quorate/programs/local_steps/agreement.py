@@ -23,7 +23,13 @@ def measure_agreement(
         is_unsigned: Whether a change that is opposite to the first one agrees with it.
     """
     rows, stride = bucket.sample(terms)
-    rows = rows.cpu().double()
+    # A length is compared with earlier ones, so it needs the same blocks. One layer's may be far longer than the rest.
+    fixed = rows if stride == 1 else bucket.sample(terms, is_fixed=True)[0]
+    rows, fixed = torch.cat([rows, fixed], 1).cpu().double().split([rows.shape[1], fixed.shape[1]], 1)
     if is_unsigned:
         rows = torch.where((rows @ rows[0] < 0)[:, None], -rows, rows)
-    return measure_samples(rows, [weight for _, weight, _ in terms], stride)
+    weights = [weight for _, weight, _ in terms]
+    result = measure_samples(rows, weights, stride)
+    if stride > 1 and result[1] and (square := measure_samples(fixed, weights, stride)[1]):
+        result *= square / result[1]
+    return result

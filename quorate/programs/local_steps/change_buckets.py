@@ -91,8 +91,12 @@ class ChangeBucket:
         last = -(-(part.stop - self.place.start) // self.block)
         return tuple(each[first * rows : last * rows] for each, rows in zip(message, self._rows_of_block, strict=True))
 
-    def sample(self, terms: Sequence[tuple[Message, float, StepContext]]) -> tuple[Tensor, int]:
-        """Decode evenly spaced blocks of k messages; return their entries (k, m), and the spacing."""
+    def sample(self, terms: Sequence[tuple[Message, float, StepContext]], is_fixed: bool = False) -> tuple[Tensor, int]:
+        """Decode evenly spaced blocks of k messages; return their entries (k, m), and the spacing.
+
+        Args:
+            is_fixed: Whether to take the same blocks in each step.
+        """
         if self.block is None:
             return torch.stack([self.decode(message, at) for message, _, at in terms]), 1
         blocks = self._layout.numel // self.block
@@ -101,7 +105,7 @@ class ChangeBucket:
         at = terms[0][2]
         stride = max(1, blocks * self.block // _SAMPLED // 2 * 2 - 1)  # odd, so that all blocks get their turn
         stride = min(stride, blocks)
-        chosen = slice(at.step % stride, blocks, stride)
+        chosen = slice(0 if is_fixed else at.step % stride, blocks, stride)
         head, *side = (
             torch.stack([each[0][index][: blocks * rows].unflatten(0, (blocks, rows))[chosen] for each in terms])
             for index, rows in enumerate(self._rows_of_block)
