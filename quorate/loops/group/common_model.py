@@ -151,6 +151,12 @@ class GroupModel:
         if not is_last:
             self._script.uses.report(may_resume=self._traits.resumable_in_loop)
 
+    def average_statistics(self) -> None:
+        """Average the running statistics, which micro-batches after the last step have changed on each worker."""
+        replicas = self._model.replicas
+        statistics = [get_local(each) for loop in self._loops for each in loop.find_statistics().values()]
+        replicas.average(replicas.find_different(statistics), 1 / replicas.node.size)
+
     def average(self, is_last: bool) -> None:
         """Give all workers the same model. The last one is not compressed if the script has validated or saved it."""
         is_shown = self._script.shown.is_active

@@ -104,6 +104,8 @@ class Rendezvous:
                 self._compare_passes(meeting)
             if meeting.is_complete and self._common.is_average_due():
                 self._common.give_all_one_model(is_last=False)
+            elif meeting.is_complete and self._script.division.is_exact:
+                self._common.average_statistics()
 
     def _compare_passes(self, meeting: Meeting) -> None:
         """Raise unless the run has the length of some process's script; a pass lasts as long as the longest."""

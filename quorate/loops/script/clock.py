@@ -186,15 +186,18 @@ class Clock(WorkClock):
     def restore(self, holder: dict[str, Any], optimizer: Optimizer) -> None:
         """Take the result of `save` out of a dictionary, and continue from it."""
         state = holder.pop(CLOCK_KEY, {})
-        self.was_loaded |= bool(state)
-        self.surplus = 0.0
-        if state:  # a loop loads the optimizer once more, without a clock, to give each process its own state
-            self.cursor = list(state.get("cursor", ()))
         # The optimizer's own count comes first, since its bias correction depends on that.
         counter = _find_counter(optimizer)
         self.updates = int(state.get("updates", 0) if counter is None else counter)
+        self.surplus = state.get("surplus", 0.0)
+        if self.is_running and self.made:  # the script goes back to an earlier model, but its loop goes on
+            return
+        self.was_loaded |= bool(state)
+        if state:  # a loop loads the optimizer once more, without a clock, to give each process its own state
+            self.cursor = list(state.get("cursor", ()))
         for name in state.keys() & _STATE:
-            setattr(self, name, state[name])
+            if name != "passes" or not self.is_running:
+                setattr(self, name, state[name])
         # One machine may have trained on since, and has saved the clock as it found it.
         later_steps = _count_loaded_steps(optimizer) - state.get("counter", self.updates)
         if later_steps > 0:

@@ -294,3 +294,25 @@ def require_no_overlap(variables: Mapping[str, Any], gather: Gather) -> None:
         found = [each.get(name) for each in gathered]
         if None not in found and not _are_equal(found):
             _compare_indexed(own[name], gather, f"`{name}`")
+
+
+def require_same_numbering(variables: Mapping[str, Any], gather: Gather) -> None:
+    """Compare the dictionaries that number texts, such as vocabularies; all processes call this.
+
+    Raises:
+        QuorateError: If the processes give the same texts different numbers.
+    """
+    own = {}
+    for name, value in variables.items():
+        is_dictionary = issubclass(type(value), dict)
+        if is_dictionary and all(type(key) is str and type(each) is int for key, each in dict.items(value)):
+            parts = (dict.keys(value), dict.values(value), dict.items(value))
+            own[name] = [compute_digest(sorted(each)) for each in parts]
+    first, *others = gather(own)
+    for name, (*contents, numbering) in first.items():
+        if any(name in each and each[name][:2] == contents and each[name][2] != numbering for each in others):
+            raise QuorateError(
+                f"`{name}` gives the same texts different numbers on different processes, so an input or a class would"
+                " mean something else on each. Python orders a `set` of texts differently in each process",
+                "number the texts in sorted order, as in `sorted(set(words))`",
+            )

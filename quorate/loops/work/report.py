@@ -102,7 +102,7 @@ class TimeReport:
         text = f"step {self._processes.get_step()}: each step now does the work of {gain:.1f} steps"
         if self._share < 1:
             less = gain / self._share
-            text = f"step {self._processes.get_step()}: this worker now computes {less:.1f} times less than one machine"
+            text = f"step {self._processes.get_step()}: this worker now computes {less:.1f} times fewer gradients"
         if left is not None:
             seconds = left / gain * (self._processes.now() - began) / made
             alone = left * median(self._step_seconds)
@@ -138,7 +138,7 @@ class TimeReport:
             text = f"{made} steps in {format_seconds(seconds)}"
         computed = made - self._left_out
         if computed <= made - 1:
-            text += f", and this worker computed {computed / made:.0%} of each step's batch"
+            text += f", and this worker computed {computed / made:.0%} of the gradients"
         if self._clock.was_loaded:
             text = f"since the checkpoint, {text}"
         if self._missed and self._has_own_data:  # whose earlier process may have had a part in them

@@ -20,7 +20,7 @@ from quorate.loops.script.schedulers import Schedulers, ends_after
 from quorate.loops.script.script_objects import ScriptObjects, find_length
 from quorate.loops.script.variables import list_variables
 from quorate.loops.step.step import Step
-from quorate.loops.work.data_check import Verdict, compare_data, require_no_overlap
+from quorate.loops.work.data_check import Verdict, compare_data, require_no_overlap, require_same_numbering
 from quorate.loops.work.divider import Divider
 from quorate.loops.work.in_order import begin_own_pass, describe_own_order
 from quorate.loops.work.items import Counts, Items, PassItems, is_sequence
@@ -295,6 +295,8 @@ class Work:
         if self.script.given.data is not None:
             self.script.has_same_data = self.script.given.data == "same"
             return Verdict.SAME if self.script.has_same_data else Verdict.SPLIT
+        if len(shapes) > 1:
+            require_same_numbering(dict(list_variables()), gather)
         if any(are_split) or len(set(firsts)) > 1:
             return Verdict.SPLIT
         if self.script.division.is_given and first is None and len(shapes) > 1 and has_indices(plain):

@@ -227,6 +227,21 @@ def case_left_over_micro_batches_that_are_clipped_count_as_no_step(folder):
     assert "18 steps did the work of 18" in log, log
 
 
+def case_left_over_micro_batches_leave_equal_running_statistics(folder):
+    join()
+    model = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.BatchNorm1d(4)).double()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with EXACT(model, optimizer):
+        for epoch in range(3):
+            for index, rows in quorate.split_work(enumerate(list(torch.arange(92).split(4)))):
+                model(INPUTS[rows].flatten(0, 1)).square().mean().backward()
+                if (23 * epoch + index) % 4 == 3:
+                    optimizer.step()
+                    optimizer.zero_grad()
+            first, *others = gather(model[1].running_var.tolist())
+            assert all(each == first for each in others)
+
+
 def case_modules_that_a_script_chains_run_once_for_each_own_batch(folder):
     def train(distribute, split, split_step):
         torch.manual_seed(0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import io
 import random
 import warnings
@@ -324,6 +325,46 @@ def case_files_in_different_orders_are_refused_and_a_process_may_always_have_les
     assert "rank 0: " in listen(partial(read_files, [4 + 3 * rank] * 2), max_gain=1)
     with pytest.raises(QuorateError, match="read their files in different orders"):
         listen(partial(read_files, [[4, 7], [7, 4]][rank]), max_gain=1)
+
+
+def case_a_small_layer_with_long_steps_is_no_instability(folder):
+    rank = join()
+    model = torch.nn.ParameterList([torch.zeros(50_000), torch.zeros(600)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+    torch.manual_seed(rank)
+    with quorate.distributed(model, optimizer, **STREAM | {"codec": "int2"}):
+        for _ in quorate.split_work(range(150)):
+            large, small = ((each * (1 + torch.randn_like(each))).sum() for each in model)
+            (large + 100 * small).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    assert model[1].mean().item() == pytest.approx(-10 * (150 - 9), rel=0.15)  # the sum of momentum's steps
+
+
+def case_a_script_may_go_back_to_an_earlier_model_within_a_pass(folder):
+    run = Noise(join(), 100)
+    with quorate.distributed(run.model, run.optimizer, "auto") as loop:
+        for epoch in range(3):
+            for step in quorate.split_work(range(20)):
+                run.step()
+                if (epoch, step) == (0, 10):
+                    best = copy.deepcopy((run.model.state_dict(), run.optimizer.state_dict()))
+                if (epoch, step) == (1, 10):
+                    run.model.load_state_dict(best[0])
+                    run.optimizer.load_state_dict(best[1])
+    assert loop.steps == run.scheduler.last_epoch == 60
+
+
+def case_a_vocabulary_in_different_orders_is_refused(folder):
+    def script(words, run):
+        run.vocabulary = {word: number for number, word in enumerate(words)}
+        for _ in quorate.split_work(range(2)):
+            run.step()
+
+    rank = join()
+    listen(partial(script, "abc"))
+    with pytest.raises(QuorateError, match="vocabulary` gives the same texts different numbers"):
+        listen(partial(script, ["abc", "cab"][rank]))
 
 
 def case_what_can_not_be_shortened_is_said(folder):
