@@ -363,7 +363,7 @@ with distribute(model, optimizer):
         run, log = run_with_log(text.format(size=size, rank=rank), distribute)
     require_one_machines_model(run_text(text.format(size=1, rank=0)), run)
     assert "12 steps did the work of 12 in" in log
-    assert f"computed {1 / size:.0%} of each" in log, log
+    assert f"computed {1 / size:.0%} of the gradients" in log, log
     with pytest.raises(QuorateError, match="DistributedSampler"):
         run_text(write_loop("run.loss(batch, 'mean').backward()", "True"), distribute)
 
