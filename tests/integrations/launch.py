@@ -73,6 +73,7 @@ def require_cases_pass(
     package: str = "integrations",
     ranks: int = 2,
     tiers: Sequence[str] | None = None,
+    part: slice | None = None,
     **variables: str,
 ) -> None:
     """Run all cases of a module, and fail with the traceback of each that has not passed on all ranks.
@@ -82,11 +83,20 @@ def require_cases_pass(
         package: The package of the module in `tests`.
         ranks: The number of processes.
         tiers: Run only the cases of these tiers. A case has the markers that a test would have.
+        part: Run only this part of the cases, since a launch has a time limit.
         variables: Additional environment variables.
     """
     names = [name for name, tier in list_cases(module, package).items() if tiers is None or tier in tiers]
+    names = names[part or slice(None)]
     assert names, f"{module} has no cases in {tiers}"
-    command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder), *(names if tiers else ())]
+    command = [
+        *prefix,
+        sys.executable,
+        "-m",
+        f"tests.{package}.{module}",
+        str(folder),
+        *(names if tiers or part else ()),
+    ]
     environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "CASE_RANKS": str(ranks)} | variables
     # A new interpreter takes seconds to import torch. But the imports of a copy may have initialised real GPUs.
     copied = "commands" if torch.cuda.is_available() else "all"

@@ -24,9 +24,10 @@ ROUNDS = 10 if os.environ.get("QUORATE_ALL_CASES") else 2
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("ranks", "first"), [(3, 0), pytest.param(4, 1000, marks=pytest.mark.slow)])
-def test_in_a_process_group(tmp_path, ranks, first):
+@pytest.mark.parametrize("part", [slice(2), slice(2, 4), slice(4, None)], ids=["first", "second", "rest"])
+def test_in_a_process_group(tmp_path, ranks, first, part):
     seeds = f"{first} {first + ROUNDS * len(CADENCES)}"
-    require_cases_pass("division_cases", tmp_path, package="loops.work", ranks=ranks, SEEDS=seeds)
+    require_cases_pass("division_cases", tmp_path, package="loops.work", ranks=ranks, part=part, SEEDS=seeds)
 
 
 @pytest.mark.processes

@@ -145,7 +145,7 @@ def case_a_logger_that_reduces_by_its_own_counter_does_not_hang(folder):
 @pytest.mark.slow
 def case_data_that_are_not_known_to_be_the_same_wait_for_the_verdict(folder):
     loader = torch.utils.data.DataLoader(torch.ones(60))
-    for data, says in ((loader, "assumed to be alike"), (range(0, 120, 2), "until it is clear")):
+    for data, says in ((loader, "assumed to be alike"), (enumerate(range(0, 120, 2)), "until it is clear")):
         with with_speeds([1, 1, 3], knows_data=False) as (pause, read_output):
             run = Noise(join(), 60, pause)
             with distribute(run.model, run.optimizer):
