@@ -139,8 +139,9 @@ class ShardedModule(lightning.LightningModule):
         fully_shard(self.layers, mesh=self.device_mesh["data_parallel"])
 
     def training_step(self, batch):
-        self.seen += batch[:, 0].tolist()
-        return plain.compute_loss(self.layers, batch)
+        loss = plain.compute_loss(self.layers, batch)
+        loss.register_hook(lambda _: self.seen.extend(batch[:, 0].tolist()))  # a repeat calls no such hook
+        return loss
 
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters(), 1e-3)
