@@ -89,14 +89,8 @@ def require_cases_pass(
     names = [name for name, tier in list_cases(module, package).items() if tiers is None or tier in tiers]
     names = names[part or slice(None)]
     assert names, f"{module} has no cases in {tiers}"
-    command = [
-        *prefix,
-        sys.executable,
-        "-m",
-        f"tests.{package}.{module}",
-        str(folder),
-        *(names if tiers or part else ()),
-    ]
+    chosen = names if tiers or part else ()
+    command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder), *chosen]
     environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "CASE_RANKS": str(ranks)} | variables
     # A new interpreter takes seconds to import torch. But the imports of a copy may have initialised real GPUs.
     copied = "commands" if torch.cuda.is_available() else "all"
