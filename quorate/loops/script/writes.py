@@ -1,12 +1,14 @@
 """Notices a script's own writes to weights, which count as progress, and so may be shortened or extrapolated.
 
 A write that the script makes again and again, such as clamping, restores its constraint after each average. A single
-write would only reach the average in part, so it stops the run.
+write would only reach the average in part, and so would a decay, so these stop the run.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from math import isclose
 from typing import Any, NamedTuple
 
 import torch
@@ -60,6 +62,7 @@ class Writes:
         self._has_warned = False
         self._counted: set[str] = set()  # the parameters to which PyTorch has counted a write before the last step
         self._recurring: set[str] = set()
+        self._moving: dict[str, int] = {}  # the last repeats in a row that have changed each of these
         self._single: dict[str, int] = {}  # the step after which each was changed, until that happens again
 
     def _list_parts(self) -> list[Tensor]:
@@ -144,6 +147,26 @@ class Writes:
             self._single = {name: step for name, step in self._single.items() if step < self._steps}
         if not self._unread:
             self._require_recurrence()
+
+    @contextmanager
+    def watch_repeat(self) -> Iterator[None]:
+        """Enclose a step without an update. A constraint holds already, so only a write such as a decay changes it."""
+        names = self._recurring & self.written if self._stretch != 1 else ()
+        before = {name: self._measure_length(name) for name in names}
+        yield
+        for name, length in before.items():
+            rounding = 4 * torch.finfo(self._get_trained()[name].dtype).eps
+            has_moved = not isclose(self._measure_length(name), length, rel_tol=rounding)
+            self._moving[name] = self._moving.get(name, 0) + 1 if has_moved else 0
+            if self._moving[name] == _STEPS_TO_RECUR:
+                self._refuse(
+                    f"the script moves `{name}` outside the optimizer in every step, as a weight decay does. A stream"
+                    " lets only a part of that reach the average",
+                    'use the optimizer\'s `weight_decay`, or the program "synchronous_sgd"',
+                )
+
+    def _measure_length(self, name: str) -> float:
+        return float(torch.linalg.vector_norm(get_local(self._get_trained()[name]).detach()))
 
     def _read_comparisons(self, extrapolates: bool) -> None:
         unread, self._unread = self._unread, []

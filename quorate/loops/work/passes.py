@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack
 from math import ceil, inf
 from typing import Any, NamedTuple
 
@@ -55,6 +56,7 @@ class Passes:
     ) -> None:
         self.divider = divider
         self._clock = script.clock
+        self._writes = script.writes
         self._transport = transport
         self._length = length
         self._weight = weight
@@ -197,7 +199,9 @@ class Passes:
         self._repeated += 1
         self.report.begin_steps()
         try:
-            with self.divider.repeat_step(count_step):
+            with self.divider.repeat_step(count_step), ExitStack() as stack:
+                for each in self._writes if pass_step is None else ():  # a step that is passed may merge an average
+                    stack.enter_context(each.watch_repeat())
                 while position < end and not steps:
                     yield position, self.divider.take_again(position)
                     self._require_latest(number)

@@ -287,6 +287,10 @@ def case_a_constraint_holds_in_a_stream_and_a_single_write_needs_an_average(fold
         assert train(lambda step, weight, loop: weight.clamp_(-0.01, 0.01)).abs().max() <= 0.01 + 1e-9
         assert train(lambda step, weight, loop: weight[:10].zero_())[:10].count_nonzero() == 0
         assert train(partial(prune, synchronizes=True))[:10].mean() == pytest.approx(1000, abs=1)
+        unit = train(lambda step, weight, loop: weight.div_(weight.norm()))
+        assert unit.norm().item() == pytest.approx(1, abs=0.1)
+    with pytest.raises(QuorateError, match="as a weight decay does"):
+        train(lambda step, weight, loop: weight.mul_(0.999))
     with pytest.raises(QuorateError, match="was changed once"):
         train(prune)
 
