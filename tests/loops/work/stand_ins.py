@@ -124,6 +124,7 @@ class Worker:
         self._script.uses = OwnModelUses(bool, self.link.warn)
         self._script.has_same_data = self._script.may_differ = self._script.is_in_iteration = False
         self._script.mark_weights = lambda: None
+        self._script.writes = []
         self._script.division = Division()
         self.gradients = Gradients(self.model, [self.optimizer], self.link.party, lambda *_: None, ())
         self.gradients.watch_reads = lambda: None
