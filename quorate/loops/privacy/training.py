@@ -1,27 +1,22 @@
-"""A loop with `privacy`: it plans the noise, draws the batches, and pays for each step."""
+"""A loop with `privacy`: it draws the batches, and gives each step the sum of their clipped gradients."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from math import ceil
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from quorate.core.errors import QuorateError, RunError
+from quorate.core.errors import QuorateError
 from quorate.loops.parties.party import Party
-from quorate.loops.privacy.account import Account, suggest_batch_size
 from quorate.loops.privacy.batches import LOADER, draw_batches, read_batch_size
 from quorate.loops.privacy.guarantee import DifferentialPrivacy, list_people
-from quorate.loops.privacy.noisy_gradients import Clipped, MaskedSums, NoisyGradients, Plan
+from quorate.loops.privacy.noisy_gradients import Clipped, MaskedSums, NoisyGradients
+from quorate.loops.privacy.payments import Payments
 from quorate.loops.privacy.row_gradients import RowGradients, require_supported_model
 from quorate.loops.step.gradients_view import GradientsView
-from quorate.privacy.differential.accounting import Release
-
-_REPORTS = 10  # of epsilon in a run
-_PRECISION = 10_000  # the noise multiplier is rounded up to its inverse
 
 
 def require_possible(model: nn.Module, optimizers: Sequence[Optimizer], processes: int, has_scaler: bool) -> None:
@@ -52,7 +47,7 @@ class PrivateTraining:
         privacy: DifferentialPrivacy,
         party: Party,
         sums: MaskedSums,
-        account: Account,
+        payments: Payments,
         model: nn.Module,
         trained: Sequence[Tensor],
         stack: ExitStack,
@@ -62,16 +57,17 @@ class PrivateTraining:
         self._settings = privacy._settings
         self._party = party
         self._sums = sums
-        self.account = account
-        self._steps = 0
+        self.payments = payments
         self._people = list_people(privacy, party.own.rows)
         self._rows = RowGradients(model, trained, self._settings.max_grad_norm, stack)
-        self.plan: Plan | None = None
         self._shared: NoisyGradients | None = None
         self._model_digest = ""
-        self._possible = 0
-        self.paid = 0
-        """The steps that this process has recorded in the ledger."""
+        self._length: tuple[int, int, float] | None = None
+
+    def prepare_step(self) -> None:
+        """Do what must precede a step's roll."""
+        if self.payments.plan is None and self._length is not None:
+            self.payments.make_plan(*self._length, self.people)
 
     @property
     def people(self) -> int:
@@ -80,21 +76,22 @@ class PrivateTraining:
 
     def share(self, optimizer: Optimizer, gradients: GradientsView) -> NoisyGradients:
         """Return the exchange of the optimizer's gradients."""
-        self._shared = NoisyGradients(self._party, optimizer, gradients, self._sums, self._take, self._pay)
+        self._shared = NoisyGradients(self._party, optimizer, gradients, self._sums, self._take, self.payments.pay)
         return self._shared
 
     def draw(self, loader: Any, items: int, steps: int | None) -> Iterator[Any]:
         """See `Sampler`."""
         batch_size = read_batch_size(loader, len(self._people))
-        if self.plan is None:
-            self.plan = self._make_plan(batch_size, items, self._count_steps(items, steps))
-        release = self.plan.release
-        if min(batch_size, release.among) != release.drawn:
+        drawn = min(batch_size, self._party.rows)
+        if self._length is None:
+            steps = self._count_steps(items, steps)
+            self._length = (drawn, steps, steps / items)
+        if drawn != self._length[0]:
             raise QuorateError(
-                f"the noise was chosen for a batch size of {release.drawn}, but this loader has {batch_size}",
+                f"the noise was chosen for a batch size of {self._length[0]}, but this loader has {batch_size}",
                 "keep one batch size",
             )
-        return self._watch_batches(loader, release.drawn / release.among)
+        return self._watch_batches(loader, drawn / self._party.rows)
 
     def _watch_batches(self, loader: Any, rate: float) -> Iterator[Any]:
         for draw, batch in draw_batches(loader, self._people, rate):
@@ -123,58 +120,6 @@ class PrivateTraining:
             )
         return steps
 
-    def _make_plan(self, batch_size: int, items: int, steps: int) -> Plan:
-        party = self._party
-        settings = self._settings
-        if not party.are_equal("batch size", batch_size) or not party.are_equal("private steps", steps):
-            raise QuorateError(
-                f"this party has a batch size of {batch_size} and {steps} steps, but another party has others",
-                "give all parties the batch size and the epochs of one machine with all the data",
-            )
-        _, people = party.sums.count("people", [self.people]) or (1, self.people)
-        release = Release(0.0, "poisson", min(batch_size, party.rows), party.rows)
-        release = release._replace(noise_multiplier=self._agree_on_noise(release, steps))
-        plan = Plan(settings, release, round(people))
-        self._steps = steps
-        # A server could name any multiplier, and a restart repeats steps, so each party keeps its own limit.
-        self._possible = self.account.count_possible(release, steps)
-        party.log(
-            f"{steps} steps, each of which draws a {settings.unit} with a probability of"
-            f" {release.drawn / release.among:.3g}, and has noise of {release.noise_multiplier:.3g} times the clipping"
-            f" norm {settings.max_grad_norm:g}; so far, {self.account.describe()}"
-        )
-        self._advise(plan, steps / items)
-        return plan
-
-    def _agree_on_noise(self, release: Release, steps: int) -> float:
-        """Return the mean of the multipliers that the parties' ledgers need; a party that restarts gets the run's."""
-        own = self.account.choose_noise(release, steps)
-        numbers = [0.0, 0.0] if own is None else [1.0, own]
-        parties, able, total = self._party.sums.count("noise", numbers) or (1, 1, own or 1.0)
-        if round(able) < round(parties):
-            if own is None:
-                raise self.account.make_refusal("a training")
-            raise RunError("another party has spent its `epsilon` in earlier runs", "raise `epsilon` at all parties")
-        if not total > 0:
-            raise RunError("the server names a noise multiplier that is not positive")
-        return ceil(total / parties * _PRECISION) / _PRECISION
-
-    def _advise(self, plan: Plan, epochs: float) -> None:
-        settings = self._settings
-        release = plan.release
-        larger = suggest_batch_size(settings, release.noise_multiplier, release.among, epochs)
-        if larger is not None and larger > release.drawn:
-            self._party.warn(
-                f"a batch size of {release.drawn} is too small for this epsilon: the training gets over twice the noise"
-                f" that it would with large batches, and may learn little. Use a batch size of about {larger}, and a"
-                " higher learning rate for the fewer steps"
-            )
-        if settings.delta * plan.people >= 1:
-            self._party.warn(
-                f"`delta` is {settings.delta:g}, which would allow to reveal some of the {plan.people:,} people"
-                f" outright; use at most {0.1 / plan.people:.0e}"
-            )
-
     def _take(self) -> Clipped:
         total = self._rows.take()
         if self._rows.has_dropped:
@@ -184,25 +129,9 @@ class PrivateTraining:
                 "clipping gives all long gradients the same length, so it largely cancels the weights in the loss; to"
                 " favour a rare class, lower its threshold after the training, or raise `max_grad_norm`"
             )
-        assert self.plan is not None
-        return Clipped(total, self._model_digest, self.plan)
-
-    def _pay(self) -> bool:
-        assert self.plan is not None
-        if self.paid >= self._possible:
-            self._party.warn(
-                f"{self.account.describe()}, so the loop's further steps have no update. The loop is longer than the"
-                f" {self._steps} steps that were planned, or steps were repeated after a restart"
-            )
-            return False
-        self.account.charge(self.plan.release)
-        self.paid += 1
-        if self.paid % ceil(self._steps / _REPORTS) == 0 and self.paid < self._possible:
-            self._party.log(self.account.describe(is_quick=True))
-        return True
+        assert self.payments.plan is not None
+        return Clipped(total, self._model_digest, self.payments.plan)
 
     def finish(self) -> None:
         """Say what the run has spent."""
-        lost = self.paid - (0 if self._shared is None else self._shared.updates)
-        text = f"{self.account.describe()}, with delta {self._settings.delta:g}, for each {self._settings.unit}"
-        self._party.log(f"{text}; {lost} of its {self.paid} steps were paid for, but lost" if lost else text)
+        self.payments.finish(0 if self._shared is None else self._shared.updates)

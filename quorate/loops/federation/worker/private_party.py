@@ -25,6 +25,7 @@ from quorate.loops.federation.trust_settings import FEWEST_SUMMED, count_honest
 from quorate.loops.federation.worker.party import FederatedParty, Spending
 from quorate.loops.parties.sums import Summed
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
+from quorate.loops.privacy.payments import Payments
 from quorate.loops.script_warnings import warn_in_script
 from quorate.programs.rounds.messages import Noise
 
@@ -49,7 +50,8 @@ class PrivateParty(FederatedParty):
         require_possible(script.model, script.optimizers, self._team.size, has_scaler)
         account = open_account(self._privacy, invitation, stack)
         trained = list(connection.parts.trained.values())
-        self._training = PrivateTraining(self._privacy, self.party, self, account, script.model, trained, stack)
+        self._payments = Payments(self._privacy, self.party, account)
+        self._training = PrivateTraining(self._privacy, self.party, self, self._payments, script.model, trained, stack)
         self.party.sampler = self._training
         if any(each.request.privacy is None for each in RESULTS.get(invitation.identity.name, ())):
             warn_in_script(
@@ -63,6 +65,11 @@ class PrivateParty(FederatedParty):
     def _begin_exchange(self, number: int) -> None:
         reads = self.gradients.reads[number]
         self.gradients.sharing.shared[number] = self._training.share(reads.optimizer, reads.view)
+
+    def exchange(self, number: int, is_scaled: bool) -> None:
+        """Also agree on the noise, which depends on the batches of the first step."""
+        self._training.prepare_step()
+        super().exchange(number, is_scaled)
 
     def keep_gradients(self, number: int) -> None:
         """Drop the gradients, which have no noise, and refuse a server that asks for local steps."""
@@ -82,9 +89,9 @@ class PrivateParty(FederatedParty):
 
     def describe_privacy(self) -> Spending:
         """Return what this party has spent."""
-        training = self._training
-        release = None if training.plan is None else training.plan.release
-        return Spending(training.account.compute_epsilon(), training.account.path, training.people, release)
+        payments = self._payments
+        release = None if payments.plan is None else payments.plan.release
+        return Spending(payments.account.compute_epsilon(), payments.account.path, self._training.people, release)
 
     def _take_common_model(self, worker: PartyWorker) -> None:
         worker.averager.discard_steps()
