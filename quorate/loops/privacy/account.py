@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from math import ceil, e, expm1, sqrt
@@ -72,10 +72,10 @@ class Account:
             " name another file as `ledger`",
         )
 
-    def choose_noise(self, release: Release, times: int) -> float | None:
+    def choose_noise(self, release: Release, times: int, reserve: Mapping[Release, float]) -> float | None:
         """Return the noise multiplier with which some releases spend the rest; None if next to nothing is left."""
         settings = self._settings
-        spent = self._get_releases()
+        spent = accounting.total(self._get_releases(), reserve)
         if spent and accounting._estimate_epsilon(spent, settings.delta) > (1 - _LEAST_REST) * settings.epsilon:
             return None
 
@@ -89,10 +89,10 @@ class Account:
             noise /= _STEP
         return noise
 
-    def count_possible(self, release: Release, most: int) -> int:
+    def count_possible(self, release: Release, most: int, reserve: Mapping[Release, float] | None = None) -> int:
         """Return how many of some releases fit into the rest."""
         settings = self._settings
-        spent = self._get_releases()
+        spent = accounting.total(self._get_releases(), reserve or {})
         if accounting.epsilon(accounting.total(spent, {release: most}), settings.delta) <= settings.epsilon:
             return most
         return accounting.possible_repetitions(spent, {release: 1}, most, settings.delta, settings.epsilon)

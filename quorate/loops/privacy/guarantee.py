@@ -75,6 +75,8 @@ class DifferentialPrivacy:
         colluding: The number of parties that may tell the server their noise. The noise of the others suffices.
         people: For each of this party's training rows, a value that names its person, such as a column of patient
             numbers. A person's rows are then drawn and clipped together, and the guarantee holds for each person.
+        changing_loss: Whether the loss may change from step to step, as with a scheduled weight. Set it only if no such
+            change depends on the training rows.
         ledger: The file in which this party records what it has spent. None: `privacy.jsonl` in the folder `NAME-home`
             beside its invitation `NAME.json`.
 
@@ -95,6 +97,7 @@ class DifferentialPrivacy:
         max_grad_norm: float = 1.0,
         colluding: int = 1,
         people: Any = None,
+        changing_loss: bool = False,
         ledger: str | os.PathLike[str] | None = None,
     ) -> None:
         given = {"epsilon": epsilon, "delta": delta, "max_grad_norm": max_grad_norm, "colluding": colluding}
@@ -105,7 +108,10 @@ class DifferentialPrivacy:
             raise RecipeError(f"`{name}` is {given[name]!r:.60}", _EXAMPLES[name]) from None
         if epochs is not None and (isinstance(epochs, bool) or not isinstance(epochs, int) or epochs < 1):
             raise RecipeError(f"`epochs` is a whole number, at least 1; got {epochs!r:.60}", "epochs=10")
+        if not isinstance(changing_loss, bool):
+            raise RecipeError(f"`changing_loss` is True or False; got {changing_loss!r:.60}", "changing_loss=True")
         self._epochs = epochs
+        self._changing_loss = changing_loss
         self._people = None if people is None else number_people(people)
         self._ledger = None if ledger is None else Path(ledger)
 

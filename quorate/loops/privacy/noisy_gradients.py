@@ -85,11 +85,16 @@ def choose_grid(plan: Plan, terms: int, honest: int) -> Grid:
 
 
 class Clipped(NamedTuple):
-    """The sum (d,) of a party's clipped gradients, and the digest of the model for which they were computed."""
+    """The sum (d,) of a party's clipped gradients, and the digest of the model for which they were computed.
+
+    Args:
+        scale: The factor of the noisy mean, which must not depend on the training rows.
+    """
 
     total: Tensor
     model: str
     plan: Plan
+    scale: float = 1.0
 
 
 class NoisyGradients:
@@ -157,7 +162,7 @@ class NoisyGradients:
             return None
         self._party.note_sum(summed.parties)
         self._rates.follow(summed.numbers.tolist())
-        return summed.values.mul_(grid.spacing / plan.expected)
+        return summed.values.mul_(clipped.scale * grid.spacing / plan.expected)
 
     def get_factors(self) -> RateFactors:
         """Return the parties' mean learning rates; a step is worth exactly one of the pooled script."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from math import ceil
+from math import ceil, sqrt
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.loops.parties.party import Party
-from quorate.loops.privacy.account import Account, suggest_batch_size
+from quorate.loops.privacy.account import Account, choose_preparation_noise, suggest_batch_size
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
 from quorate.loops.privacy.noisy_gradients import Plan
 from quorate.privacy.differential.accounting import Release
@@ -25,6 +25,8 @@ class Payments:
         self.plan: Plan | None = None
         self._steps = 0
         self._possible = 0
+        self._validations = 0
+        self._validation = Release(0.0)
         self.paid = 0
         """The steps that this process has recorded in the ledger."""
 
@@ -44,11 +46,14 @@ class Payments:
             )
         _, pooled = party.sums.count("people", [people]) or (1, people)
         release = Release(0.0, "poisson", drawn, party.rows)
-        release = release._replace(noise_multiplier=self._agree_on_noise(release, steps))
+        self._validations = ceil(epochs) + 1
+        self._validation = Release(choose_preparation_noise(settings) * sqrt(self._validations))
+        reserve = {self._validation: self._validations}
+        release = release._replace(noise_multiplier=self._agree_on_noise(release, steps, reserve))
         self.plan = Plan(settings, release, round(pooled))
         self._steps = steps
         # A server could name any multiplier, and a restart repeats steps, so each party keeps its own limit.
-        self._possible = self.account.count_possible(release, steps)
+        self._possible = self.account.count_possible(release, steps, reserve)
         party.log(
             f"{steps} steps, each of which draws a {settings.unit} with a probability of"
             f" {release.drawn / release.among:.3g}, and has noise of {release.noise_multiplier:.3g} times the clipping"
@@ -57,9 +62,9 @@ class Payments:
         self._advise(self.plan, epochs)
         return self.plan
 
-    def _agree_on_noise(self, release: Release, steps: int) -> float:
+    def _agree_on_noise(self, release: Release, steps: int, reserve: dict[Release, int]) -> float:
         """Return the mean of the multipliers that the parties' ledgers need; a party that restarts gets the run's."""
-        own = self.account.choose_noise(release, steps)
+        own = self.account.choose_noise(release, steps, reserve)
         numbers = [0.0, 0.0] if own is None else [1.0, own]
         parties, able, total = self._party.sums.count("noise", numbers) or (1, 1, own or 1.0)
         if round(able) < round(parties):
@@ -100,6 +105,14 @@ class Payments:
         if self.paid % ceil(self._steps / _REPORTS) == 0 and self.paid < self._possible:
             self._party.log(self.account.describe(is_quick=True))
         return True
+
+    def pay_validation(self) -> float | None:
+        """Record one noisy sum of held-out rows, and return its noise multiplier; None if the reserve is used up."""
+        if self.plan is None or not self._validations:
+            return None
+        self._validations -= 1
+        self.account.charge(self._validation)
+        return self._validation.noise_multiplier
 
     def finish(self, updates: int) -> None:
         """Say what the run has spent, given the steps that have had a sum."""
