@@ -82,6 +82,8 @@ def no_earlier_script() -> None:
     """A federation warns of a call of `split_work` before it, which must not be that of an earlier test."""
     if (work := sys.modules.get("quorate.loops.work.work")) is not None:
         work.UNSPLIT.clear()
+    if (check := sys.modules.get("quorate.loops.columns.privacy_check")) is not None:
+        check._LATEST.request = None  # `privacy` refuses exact columns
 
 
 @pytest.fixture

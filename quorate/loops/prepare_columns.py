@@ -15,6 +15,7 @@ from quorate.core.extras import require
 from quorate.core.log import print_event
 from quorate.loops.columns.exact import compute_exactly
 from quorate.loops.columns.prepared import Preparation, PreparedColumns
+from quorate.loops.columns.privacy_check import note_use
 from quorate.loops.columns.request import Request, read_request
 from quorate.loops.columns.tables import Table, list_names
 from quorate.loops.columns.terms import Categories, Count, Stages, Statistics, keep_frequent, read_columns
@@ -64,7 +65,7 @@ def prepare_columns(
         secure_aggregation: Has no effect, since the sums are always masked; one dictionary can thus serve both calls.
 
     Raises:
-        QuorateError: If a column is missing or has a wrong value, or the parties' calls differ.
+        QuorateError: If the table is empty, a column is missing or has a wrong value, or the parties' calls differ.
 
     Example:
         >>> columns = quorate.prepare_columns({"age": [40, 50, 60, 70, 80, None]})
@@ -95,6 +96,7 @@ def prepare_columns(
         )
     for name in (name for name, mean in found.statistics.means.items() if mean is None):
         warn_in_script(f"fewer than {min_count} people have a value of `{name}`, so that input is 0 in all rows")
+    note_use(request, is_loaded=False)
     return PreparedColumns(found)
 
 

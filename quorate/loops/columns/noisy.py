@@ -8,14 +8,14 @@ sqrt(2 numeric columns + categorical columns).
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from math import sqrt
+from math import fsum, sqrt
 
 import numpy as np
 from numpy.typing import NDArray
 
 from quorate.loops.columns.request import Request
 from quorate.loops.columns.terms import OwnColumns, Stages, Statistics
-from quorate.loops.privacy.noise import draw_noise
+from quorate.privacy.differential.randomness import Randomness, normal
 
 _WORDS = 1 << 20  # in a unit; a term is rounded after it has its noise, which is far coarser
 _SURE = 2.0  # deviations of the noise, from which on a count of missing values is believed
@@ -26,21 +26,23 @@ def find_deviation(request: Request, multiplier: float) -> float:
     return multiplier * sqrt(2 * len(request.numeric) + len(request.categorical))
 
 
-def _describe(request: Request, own: OwnColumns, people: Sequence[int]) -> NDArray[np.float64]:
+def sum_columns(request: Request, own: OwnColumns, people: Sequence[int]) -> NDArray[np.float64]:
+    """Return a party's sums without noise; the order of its rows changes none of their bits."""
     owners = np.asarray(people, dtype=np.int64)
     weights = 1 / np.bincount(owners)[owners]
+    order = weights.argsort()
     sums = []
     for values, bounds in zip(own.numbers.values(), request.numeric.values(), strict=True):
         assert bounds is not None
         is_missing = np.isnan(values)
         scaled = (2 * (values[~is_missing] - bounds[0]) / (bounds[1] - bounds[0]) - 1).clip(-1, 1)
         present = weights[~is_missing]
-        sums += [weights[is_missing].sum(), present @ scaled, present @ (2 * scaled**2 - 1)]
+        sums += [fsum(weights[is_missing]), fsum(present * scaled), fsum(present * (2 * scaled**2 - 1))]
     for names, listed in zip(own.categories.values(), request.categorical.values(), strict=True):
         assert listed is not None
         places = {name: place for place, name in enumerate((*listed, None))}
         indices = np.array([places[each] for each in names], dtype=np.int64)
-        sums += np.bincount(indices, weights, len(places))[:-1].tolist()
+        sums += np.bincount(indices[order], weights[order], len(places))[:-1].tolist()
     return np.array(sums, dtype=np.float64)
 
 
@@ -56,14 +58,18 @@ def _estimate(sums: Sequence[float], people: int, noise: float, bounds: tuple[fl
 
 
 def compute_with_noise(
-    request: Request, own: OwnColumns, people: Sequence[int], multiplier: float, pay: Callable[[], None]
+    request: Request, own: OwnColumns, people: Sequence[int], multiplier: float, pay: Callable[[], Randomness]
 ) -> Stages:
-    """Yield the stage of one party, given the person of each row; `pay` records it in the ledger."""
+    """Yield the stage of one party, given the person of each row.
+
+    Args:
+        pay: Records the sum in the ledger, and returns the source of its noise.
+    """
     assert request.privacy is not None
-    sums = _describe(request, own, people)
+    sums = sum_columns(request, own, people)
     share = find_deviation(request, multiplier) / sqrt(request.workers - request.privacy.colluding)
-    pay()
-    words = np.rint((sums + draw_noise(len(sums), share)) * _WORDS).astype(np.int64)
+    noise = share * normal(len(sums), pay())
+    words = np.rint((sums + noise) * _WORDS).astype(np.int64)
     total = yield np.concatenate([np.array([own.rows, len(set(people))], dtype=np.int64), words])
     rows, all_people = total[:2].tolist()
     remaining = iter((total[2:] / _WORDS).tolist())

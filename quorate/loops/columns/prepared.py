@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import os
-from math import inf, nan
+from collections.abc import Sequence
+from math import nan
 from pathlib import Path
 from typing import Any, Literal, Self
 
 import numpy as np
 import torch
-from pydantic import BaseModel, ConfigDict, ValidationError, model_validator
-from torch import Tensor
+from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer, model_validator
+from torch import Tensor, nn
 
 from quorate.core.errors import DataError
+from quorate.core.extras import require
 from quorate.core.files import write_atomically
+from quorate.loops.columns.encoder import ColumnEncoder
+from quorate.loops.columns.privacy_check import note_use
 from quorate.loops.columns.request import Request
-from quorate.loops.columns.tables import Table, match_spellings
+from quorate.loops.columns.spellings import are_codes, list_spellings, match_spellings
+from quorate.loops.columns.tables import Table
 from quorate.loops.columns.terms import Statistics
 from quorate.loops.script_warnings import warn_in_script
 
@@ -24,7 +29,7 @@ class Preparation(BaseModel):
     """The content of `columns.json`.
 
     Args:
-        format: 1 for a file of version 0.9, whose categories match only as they are spelt, and not in another width.
+        format: 1 for a file of version 0.9, whose categories match only as they are spelt.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
@@ -41,6 +46,10 @@ class Preparation(BaseModel):
         if list(found.counts) != list(self.request.categorical):
             raise ValueError("other categorical columns")
         return self
+
+    @field_serializer("statistics")
+    def _omit_empty_codes(self, found: Statistics) -> tuple[Any, ...]:
+        return tuple(found) if found.codes else found[:-1]
 
 
 class PreparedColumns:
@@ -63,6 +72,8 @@ class PreparedColumns:
         tensor([[2., 0., 1.],
                 [0., 0., 0.]])
     """
+
+    _is_loaded = False
 
     def __init__(self, preparation: Preparation) -> None:
         self._preparation = preparation
@@ -107,25 +118,66 @@ class PreparedColumns:
         A missing number becomes 0, which is the mean. A category that is missing, rare or unknown becomes all zeros.
         A number outside its column's bounds counts as the nearer bound.
         """
+        return self.to_module().forward(self.to_tensors(table))
+
+    def to_tensors(self, table: Any) -> dict[str, Tensor]:
+        """Return a table's columns (rows,) by their names, as the result of `to_module` takes them.
+
+        Numbers are in float64, with NaN for a missing one. Categories are their places in `categories`, in int64,
+        with -1 for a missing or unknown one.
+        """
         read = Table(table)
-        parts = []
-        for name, mean in self.means.items():
-            values = read.read_numbers(name).clip(*self._preparation.request.numeric[name] or (-inf, inf))
-            scaled = (values - mean) / (self.deviations[name] or 1.0)
-            parts.append(np.nan_to_num(scaled)[:, None].astype(np.float32))
-        for name, categories in self.categories.items():
-            places = self._number(read, name, categories)
-            parts.append((places[:, None] == np.arange(len(categories))).astype(np.float32))
-        if not parts:
+        numbers = {name: read.read_numbers(name) for name in self.means}
+        places = {name: self._number(read, name, each) for name, each in self.categories.items()}
+        return {name: torch.from_numpy(each) for name, each in (numbers | places).items()}
+
+    def to_module(self) -> ColumnEncoder:
+        """Return a module without parameters, which maps the result of `to_tensors` to that of `transform`."""
+        sizes = {name: len(each) for name, each in self.categories.items()}
+        if not self.means and not sizes:
             raise DataError("only the target was prepared", 'pass numeric=["age"] to `prepare_columns`')
-        return torch.from_numpy(np.concatenate(parts, axis=1))
+        note_use(self._preparation.request, self._is_loaded)
+        return ColumnEncoder(self.means, self.deviations, self._preparation.request.numeric, sizes)
+
+    def export(self, model: nn.Module, path: str | os.PathLike[str]) -> None:
+        """Write these columns and a model as one ONNX file, which predicts from a raw table with onnxruntime alone.
+
+        The file has one input (rows,) for each column: float64 with NaN for a missing number, or texts with "" for a
+        missing one. Its outputs are the model's `output`, the name of the class as `prediction` if the model has one
+        score for each class, and `unknown`, which marks the rows with a text that is none of the categories.
+
+        Args:
+            model: A module that maps the result of `transform` to one tensor. A copy is written, in evaluation mode.
+
+        Raises:
+            QuorateError: If the model does not fit these columns, or ONNX can't express it.
+        """
+        require("ONNX files", "onnx", "onnxscript")
+        from quorate.loops.columns.onnx_file import Interface, list_forms, write_onnx
+
+        places = {}
+        for column, names in self.categories.items():
+            texts = list_forms([*names, *list_spellings(names, has_codes=False)])
+            meant = self._match(column, texts, names)
+            own = {name: place for place, name in enumerate(names)}
+            places[column] = {text: own[name] for text, name in zip(texts, meant, strict=True) if name in own}
+        classes = None if self._target is None else self.classes
+        interface = Interface(self._preparation.request.numeric, self.categories, places, classes)
+        write_onnx(self.to_module(), model, interface, Path(path))
+
+    def _match(self, column: str, texts: Sequence[str | None], categories: list[str]) -> list[str | None]:
+        """Replace each text by the category that it means."""
+        preparation = self._preparation
+        if preparation.format == 1:
+            return list(texts)
+        listed = preparation.request.categorical[column]
+        has_codes = column in preparation.statistics.codes if listed is None else are_codes(listed)
+        return match_spellings(texts, categories, has_codes)
 
     def _number(self, table: Table, column: str, categories: list[str]) -> Any:
         """Return each row's place among some categories; -1 if it has none of them."""
         places = {name: place for place, name in enumerate(categories)}
-        values = table.read_categories(column)
-        if self._preparation.format > 1:
-            values = match_spellings(values, categories)
+        values = self._match(column, table.read_categories(column), categories)
         others = [each for each in values if each is not None and each not in places]
         if others and column != self._target:
             warn_in_script(
@@ -152,17 +204,20 @@ class PreparedColumns:
         return torch.from_numpy(numbers)
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write a JSON file, which whoever uses the model needs. A server writes it as `columns.json`."""
-        write_atomically(Path(path), self._preparation.model_dump_json(indent=1).encode())
+        """Write a JSON file for `load`, which only its owner can read. A server writes it as `columns.json`."""
+        write_atomically(Path(path), self._preparation.model_dump_json(indent=1).encode(), private=True)
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> PreparedColumns:
         """Read the result of `save`, or raise a `DataError`."""
         try:
-            return cls(Preparation.model_validate_json(Path(path).read_bytes()))
+            columns = cls(Preparation.model_validate_json(Path(path).read_bytes()))
         except OSError as error:
             raise DataError(f"`{path}` can't be read: {error.strerror}") from error
         except ValidationError as error:
             raise DataError(
                 f"`{path}` is damaged, or has no prepared columns", "name the `columns.json` of a run"
             ) from error
+        columns._is_loaded = True
+        note_use(columns._preparation.request, is_loaded=True)
+        return columns

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
 from math import nan
 from numbers import Real
 from typing import Any
@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from quorate.core.errors import DataError, suggestion
 from quorate.core.unicode_forms import normalize_text
+from quorate.loops.columns.spellings import match_spellings
 
 LARGEST = 1e30
 
@@ -52,14 +53,6 @@ def name_category(value: Any) -> str | None:
     return str(value)
 
 
-def match_spellings(values: Sequence[str | None], names: Collection[str]) -> list[str | None]:
-    """Replace each value by the name that differs from it only in its letters' widths or its accents' encoding."""
-    normal = {normalize_text(name): name for name in names}
-    others = {each for each in values if each is not None}.difference(names)
-    meant = {each: normal.get(normalize_text(each), each) for each in others}
-    return [None if each is None else meant.get(each, each) for each in values]
-
-
 class Table:
     """A party's table."""
 
@@ -71,7 +64,7 @@ class Table:
         """Known once a column has been read."""
 
     def _get(self, name: str) -> Any:
-        heading = name if name in self._keys else match_spellings([name], self._keys)[0]
+        heading = name if name in self._keys else match_spellings([name], self._keys, has_codes=True)[0]
         if heading not in self._keys:
             raise DataError(f"the table has no column `{name}`", suggestion(name, list(self._keys)))
         key = self._keys[heading]

@@ -8,20 +8,23 @@ import time
 from pathlib import Path
 
 import numpy as np
+import pytest
 import torch
 from torch import nn
 
 import quorate
 from quorate.loops.federation.preparation import client, server
+from quorate.loops.privacy.account import Account
 from quorate.network.identity import provisioning
 from quorate.privacy.secure_aggregation.common.vaults import identity
 from tests.commands import until
 from tests.integrations.launch import run_cases
 from tests.loops.columns.tables import COLUMNS, RARE, make_table, require_pooled_result
 from tests.loops.federation.machines import Federation
+from tests.loops.privacy.runs import read_charges
 
 
-def prepare(party, dies_at=None, stop=None, **settings):
+def die_at(dies_at):
     exchange = client.Preparer._exchange
 
     async def die(self, call, stage, content):
@@ -30,6 +33,27 @@ def prepare(party, dies_at=None, stop=None, **settings):
         return await exchange(self, call, stage, content)
 
     client.Preparer._exchange = die
+
+
+def prepare_privately(party, federation, dies_at=None, is_spent=False):
+    die_at(dies_at)
+    if is_spent:
+        Account.count_possible = lambda *_: 0
+    settings = {"federation": federation, "workers": 3, "privacy": quorate.DifferentialPrivacy(1, 1e-5)}
+    return quorate.prepare_columns({"age": [30 + 10 * party] * 3000}, numeric={"age": (0, 100)}, **settings).means[
+        "age"
+    ]
+
+
+def train_privately(party, federation):
+    model = nn.Linear(2, 1)
+    settings = {"federation": federation, "workers": 3, "privacy": quorate.DifferentialPrivacy(1, 1e-5, epochs=1)}
+    with quorate.distributed(model, torch.optim.SGD(model.parameters(), 0.1), "auto", samples=40, **settings):
+        pass
+
+
+def prepare(party, dies_at=None, stop=None, **settings):
+    die_at(dies_at)
     table = make_table(party)
     columns = quorate.prepare_columns(table, **COLUMNS | settings, workers=3)
     require_pooled_result(columns, party)
@@ -59,13 +83,17 @@ def case_the_server_reads_only_totals_and_no_rare_category(folder):
         parties = [net.join(prepare, party) for party in range(3)]
         assert all(each.result() for each in parties)
         assert "under masks, with w0, w1, w2" in parties[0].log
-        counts = [np.fromfile(each, "<i8") for each in sorted(net.server.folder.glob("0-sum-*"))]
+        counts = [np.fromfile(each, "<i8") for each in sorted(net.server.folder.glob("1-sum-*"))]
         assert sum(counts)[0] == 94
         assert all(np.abs(each).min() > 10**9 for each in counts)
         seen = b"".join(each.read_bytes() for each in (*net.server.folder.iterdir(), net.run / "columns.json"))
         assert RARE.encode() not in seen
         assert RARE[:20] not in parties[1].log
         require_pooled_result(quorate.PreparedColumns.load(net.run / "columns.json"), 0)
+        assert (net.run / "columns.json").stat().st_mode & 0o077 == 0
+        for each in [net.join(train_privately, 0), net.join(prepare_privately, 1)]:  # in the run of the exact totals
+            assert "`prepare_columns` was called without `privacy` in this run" in each.wait()
+        assert not read_charges(0, folder) + read_charges(1, folder)
 
 
 def case_a_preparation_survives_the_loss_of_a_party_and_of_the_server(folder):
@@ -84,6 +112,18 @@ def case_a_preparation_survives_the_loss_of_a_party_and_of_the_server(folder):
         net.serve()
         parties[2] = net.join(prepare, 2)
         assert parties[2].result()
+
+
+def case_parties_pay_once_whoever_is_refused_or_restarts(folder):
+    with Federation(folder) as net:
+        others = [net.join(prepare_privately, party) for party in range(2)]
+        assert "too little of `epsilon`" in net.join(prepare_privately, 2, is_spent=True).wait()
+        assert not read_charges(0, folder)
+        for stage in ("sum", "result"):
+            net.join(prepare_privately, 2, dies_at=stage).wait()
+        last = net.join(prepare_privately, 2, is_spent=True)  # which has paid already
+        assert [each.result() for each in (*others, last)] == pytest.approx([40] * 3, abs=1)
+        assert [len(read_charges(party, folder)) for party in range(3)] == [1, 1, 1]
 
 
 def case_a_party_with_other_columns_or_keys_is_refused(folder):

@@ -9,14 +9,16 @@ import pandas as pd
 import polars as pl
 import pytest
 import torch
+from sklearn.preprocessing import OneHotEncoder
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops.columns import exact, noisy
+from quorate.loops.columns import exact, noisy, terms
 from quorate.loops.columns.prepared import Preparation
+from quorate.loops.columns.privacy_check import require_private_inputs
 from quorate.loops.columns.request import read_request
 from quorate.loops.columns.tables import Table
-from quorate.loops.columns.terms import Categories, Count, keep_frequent, read_columns
+from quorate.loops.columns.terms import MOST_CATEGORIES, Categories, Count, keep_frequent, read_columns
 from quorate.loops.federation.preparation import category_table
 from tests.loops.columns.tables import COLUMNS, make_table, require_pooled_result
 
@@ -68,9 +70,7 @@ def test_min_count_counts_people_and_also_hides_a_mean():
     assert not columns.transform(table)[:, 0].any()
 
 
-@pytest.mark.parametrize(
-    "entries", [0, 1, 300, pytest.param(exact.MOST_CATEGORIES // 3, marks=pytest.mark.integration)]
-)
+@pytest.mark.parametrize("entries", [0, 1, 300, pytest.param(MOST_CATEGORIES // 3, marks=pytest.mark.integration)])
 def test_the_sum_of_encrypted_tables_returns_only_the_frequent_categories(entries):
     key = os.urandom(32)
     parts = [
@@ -86,8 +86,87 @@ def test_the_sum_of_encrypted_tables_returns_only_the_frequent_categories(entrie
     assert b"----" not in content + sum(tables).tobytes()
 
 
+def pool(*columns):
+    """Return the prepared columns of parties with one column each."""
+    request = read_request((), ["c"], None)
+    owns = [read({"c": each}, request) for each in columns]
+    found = run_together([exact.compute_exactly(request, each, range(each.rows)) for each in owns], 1)
+    text = Preparation(request=request, statistics=found).model_dump_json()
+    return quorate.PreparedColumns(Preparation.model_validate_json(text))
+
+
+@pytest.mark.parametrize(
+    ("parties", "are_numbers"),
+    [
+        ([["1", "2", "3"], ["1.0", "3.0"]], True),
+        ([[1, 2.5, -3], ["1.0", "2.5", "-3.0"]], True),
+        ([["1", "1.0", "2.0"], [2]], True),
+        ([["250", "401.9"], ["250.0", "250.00"]], False),
+        ([["250.0"], ["250.00"]], False),
+        ([["250", "250.0", "401.9"], ["250.0"]], False),
+        ([["007", "7", "8"], ["7"]], False),
+        ([["250.0", "401.9"], ["401.9"]], False),
+    ],
+)
+def test_numbers_are_pooled_by_value_and_codes_by_spelling(parties, are_numbers):
+    values = [each for party in parties for each in party]
+    pooled = np.array(values, dtype=float if are_numbers else str)[:, None]
+    expected = OneHotEncoder(sparse_output=False).fit(pooled)
+    columns = pool(*parties)
+    assert sorted(np.array(columns.categories["c"], dtype=pooled.dtype)) == expected.categories_[0].tolist()
+    inputs = columns.transform({"c": values}).numpy()
+    hot = expected.transform(pooled)
+    assert (inputs @ inputs.T == hot @ hot.T).all()  # the same rows share an input
+    assert inputs.sum(0).tolist() == list(columns.counts["c"].values())
+
+
+@pytest.mark.parametrize("other", [["1.00", "2.00"], ["01", "02"]])
+def test_numbers_in_another_format_are_refused(other):
+    with pytest.raises(QuorateError, match="write the numbers of `c` differently"):
+        pool(["1", "2"], other)
+
+
+def test_a_listed_number_matches_its_float_but_a_listed_code_does_not():
+    listed = {"stage": [1, 3], "code": ["250.0", "250.00"]}
+    columns = quorate.prepare_columns({"stage": ["3.0", "1"], "code": ["250.00", "250.0"]}, categorical=listed)
+    assert columns.transform({"stage": ["3.0", 1.0], "code": ["250.00", "250"]}).tolist() == [
+        [0, 1, 0, 1],
+        [1, 0, 0, 0],
+    ]
+
+
+def test_the_limit_counts_each_category_once(monkeypatch):
+    for module in (exact, terms):
+        monkeypatch.setattr(module, "MOST_CATEGORIES", 4)
+    assert pool("abcd", "abcd", "abcd").categories == {"c": list("abcd")}
+    with pytest.raises(QuorateError, match="more than 4 different"):
+        pool("abcd", "abce")
+
+
+@pytest.mark.parametrize("entries", [101, 3000], ids=["readable", "too full"])
+def test_the_server_recognises_a_table_with_too_many_categories(entries, monkeypatch):
+    monkeypatch.setattr(category_table, "MOST_CATEGORIES", 100)
+    table = category_table.write_table({(0, str(each)): Count(1, 1) for each in range(entries)}, 100, os.urandom(32))
+    with pytest.raises(QuorateError, match="different values"):
+        category_table.select_frequent(table, 5)
+
+
+def test_a_private_training_refuses_exact_columns_unless_they_are_loaded_public_ones(tmp_path):
+    quorate.prepare_columns({"age": [40, 60]}, min_count=1).save(tmp_path / "columns.json")
+    assert (tmp_path / "columns.json").stat().st_mode & 0o077 == 0
+    with pytest.raises(QuorateError, match="without `privacy`"):
+        require_private_inputs()
+    quorate.PreparedColumns.load(tmp_path / "columns.json").transform({"age": [50]})
+    require_private_inputs()
+    text = (tmp_path / "columns.json").read_text()
+    (tmp_path / "columns.json").write_text(text.replace('"workers": 1', '"workers": 3'))
+    quorate.PreparedColumns.load(tmp_path / "columns.json")
+    with pytest.raises(QuorateError, match="without `privacy`"):
+        require_private_inputs()
+
+
 def test_one_person_moves_the_noisy_sum_by_no_more_than_the_noise_assumes():
-    request = read_request({"a": (0, 1), "b": (-5, 5)}, {"c": ["x", "y"]}, None, workers=3, privacy=GUARANTEE)
+    request = read_request({"a": (0, 1), "b": (-5, 5)}, {"c": ["x", "y"]}, None)
     draws = np.random.default_rng(0)
     lengths = []
     for _ in range(200):
@@ -95,7 +174,7 @@ def test_one_person_moves_the_noisy_sum_by_no_more_than_the_noise_assumes():
         table = {name: draws.choice([-9, 0, 0.3, 9, np.nan], rows) for name in "ab"} | {
             "c": draws.choice(["x", "y"], rows)
         }
-        lengths.append(np.linalg.norm(noisy._describe(request, read(table, request), [0] * rows)))
+        lengths.append(np.linalg.norm(noisy.sum_columns(request, read(table, request), [0] * rows)))
     assert max(lengths) == pytest.approx(noisy.find_deviation(request, 1.0))
 
 
@@ -105,7 +184,9 @@ def test_two_of_three_parties_have_the_whole_noise_and_the_estimates_are_near():
     ages[:1000] = np.nan
     own = read({"age": ages, "ward": np.zeros(4000)}, request)
     paid = []
-    stages = [noisy.compute_with_noise(request, own, range(4000), 2.0, lambda: paid.append(1)) for _ in range(3)]
+    stages = [
+        noisy.compute_with_noise(request, own, range(4000), 2.0, lambda: paid.append(1) or os.urandom) for _ in range(3)
+    ]
     terms = [next(each) for each in stages]
     assert len(paid) == 3
     assert (terms[0] + terms[1])[6:].std() / 2**20 == pytest.approx(2.0 * 3**0.5, rel=0.07)
@@ -136,6 +217,11 @@ PRIVATE = {"privacy": quorate.DifferentialPrivacy(1, 1e-5), "federation": "unuse
         ({"a": [1]}, {"federation": "unused.json"}, "workers=3"),
         ({"a": [1]}, PRIVATE, "depends on its bounds"),
         ({"a": [1]}, {"categorical": ["a"], **PRIVATE}, "list those that any party may have"),
+        ({"a": []}, {"numeric": {"a": (0, 1)}, **PRIVATE}, "it has no rows"),
+        ({"a": [None], "b": [" "]}, {"categorical": ["b"]}, "all values of its 1 rows are missing"),
+        ({"a": [170, 180, None]}, {"numeric": {"a": (1, 2.2)}, **PRIVATE}, "all 2 values of `a` are outside"),
+        ({"a": ["F", "M"]}, {"categorical": {"a": ["f", "m"]}, **PRIVATE}, "such as 'F', are not listed"),
+        ({"y": [1, 2]}, {"categorical": {"y": [0, 1]}, "target": "y", **PRIVATE}, "such as '2', are not listed"),
         ({"a": [1]}, {"privacy": PRIVATE["privacy"]}, "needs the masks of a server"),
     ],
 )

@@ -17,7 +17,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from quorate.loops.columns.exact import LONGEST_CATEGORY
-from quorate.loops.columns.terms import Category, Count, Words
+from quorate.loops.columns.terms import MOST_CATEGORIES, Category, Count, Words, make_size_error
 from quorate.network.frames import MalformedMessage
 
 _PLAIN = struct.Struct(f"<H{LONGEST_CATEGORY + 1}p")
@@ -51,7 +51,11 @@ def write_table(counts: Mapping[Category, Count], most: int, key: bytes) -> Word
 
 
 def select_frequent(words: Words, min_count: int) -> bytes | None:
-    """Return the encrypted entries of a sum of tables that enough people have; None if it can't be read."""
+    """Return the encrypted entries of a sum of tables that enough people have; None if it can't be read.
+
+    Raises:
+        DataError: If it has too many entries.
+    """
     if not len(words) or len(words) % (_ROWS * _CELL):
         return None
     table = words.reshape(_ROWS, -1, _CELL).copy()
@@ -69,6 +73,9 @@ def select_frequent(words: Words, min_count: int) -> bytes | None:
         cells = _find_cells(sealed, table.shape[1])
         table[cells] -= cell
         pending += zip(*cells, strict=True)
+    # Chance leaves the cells of a few entries, whereas a table that is too full keeps thousands.
+    if len(found) > MOST_CATEGORIES or table.any(axis=2).sum() > _SPARE:
+        raise make_size_error()
     if table.any():
         return None
     return b"".join(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any
 
@@ -39,16 +39,17 @@ _REMINDER = 60.0
 class _Secrets:
     """A party's keys for one attempt; no mask is used twice."""
 
-    def __init__(self, signer: Signer, opening: Preparing) -> None:
+    def __init__(self, signer: Signer, opening: Preparing, ticket: str | None) -> None:
         self._subject = digest_of_json([opening.call, opening.request.model_dump_json()])
         self._of_masks = os.urandom(KEY_BYTES)
         self.unsealer = Unsealer()
         masks = group_masks.public_key(self._of_masks)
-        signature = signer.sign(self._subject + masks + self.unsealer.public)
+        signature = signer.sign(self._subject + masks + self.unsealer.public + bytes.fromhex(ticket or ""))
         self.public = Keys(
             masks=masks.hex(),
             letters=self.unsealer.public.hex(),
             identity=signer.public.hex(),
+            ticket=ticket,
             signature=signature.hex(),
         )
 
@@ -67,9 +68,11 @@ class _Secrets:
         self._parties = range(workers)
         self._meeting = digest_of_json(meeting.model_dump(mode="json")).hex()
         self.letters = [bytes.fromhex(each.letters) for each in meeting.keys]
+        # Pinned identities last, and keep a dishonest member from standing in for another one with its ticket.
+        self.tickets = [f"{each.ticket} {each.identity if pinned else ''}" for each in meeting.keys]
 
     def _is_signed(self, keys: Keys) -> bool:
-        content = self._subject + bytes.fromhex(keys.masks + keys.letters)
+        content = self._subject + bytes.fromhex(keys.masks + keys.letters + (keys.ticket or ""))
         return is_signed(bytes.fromhex(keys.identity), content, bytes.fromhex(keys.signature))
 
     def mask(self, words: Words, number: int) -> bytes:
@@ -85,7 +88,8 @@ class Preparer(ReconnectingClient[Preparation | None]):
         opening: The first message, without keys.
         signer: None for a further process of a party.
         pinned: The only identities that parties may have; None for any.
-        begin: Returns the stages of an attempt.
+        ticket: This party's, with `privacy`.
+        begin: Returns the stages of an attempt, given all parties' tickets, or raises if this party can't take part.
     """
 
     def __init__(
@@ -94,13 +98,15 @@ class Preparer(ReconnectingClient[Preparation | None]):
         opening: Preparing,
         signer: Signer | None,
         pinned: frozenset[bytes] | None,
-        begin: Callable[[], Stages],
+        ticket: str | None,
+        begin: Callable[[Sequence[str]], Stages],
         log: Callable[[str], None],
     ) -> None:
         super().__init__(identity, TIMEOUTS, log)
         self._opening = opening
         self._signer = signer
         self._pinned = pinned
+        self._ticket = ticket
         self._begin = begin
         self._was_answered = False
         self._notice_due = inf
@@ -113,7 +119,7 @@ class Preparer(ReconnectingClient[Preparation | None]):
         return await self._stay_connected(timeout)
 
     async def _connect(self, address: str) -> Preparation | None:
-        secrets = None if self._signer is None else _Secrets(self._signer, self._opening)
+        secrets = None if self._signer is None else _Secrets(self._signer, self._opening, self._ticket)
         method = f"/{protocol.SERVICE}/{protocol.METHOD}"
         self._notice_due = time.monotonic() + _FIRST_NOTICE
         self.names = ()
@@ -142,7 +148,8 @@ class Preparer(ReconnectingClient[Preparation | None]):
         return result
 
     async def _pass_stages(self, call: Any, secrets: _Secrets) -> Statistics:
-        stages = self._begin()
+        stages = self._begin(secrets.tickets)
+        await self._exchange(call, "ready", b"")  # nobody pays or sends a term until all have passed their checks
         total: Any = None
         while True:
             try:

@@ -9,19 +9,25 @@ from pydantic import BaseModel, ConfigDict, Field
 from quorate.loops.columns.request import Request
 from quorate.network.frames import Count, Digest, MessageHeader, Name
 
+MOST_CALLS = 100
 HEARTBEAT = 5.0
 """The seconds between two messages of a server that waits."""
-Stage = Literal["secret", "sum", "categories", "result"]
+Stage = Literal["ready", "secret", "sum", "categories", "result"]
 
 
 class Keys(BaseModel):
-    """A party's public keys for one attempt: of its masks, of its letters, and of its identity, which signs them."""
+    """A party's public keys for one attempt: of its masks, of its letters, and of its identity, which signs them.
+
+    Args:
+        ticket: With `privacy`, the name of its term; see `payer`.
+    """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     masks: Digest
     letters: Digest
     identity: Digest
+    ticket: Digest | None
     signature: Annotated[str, Field(pattern="^[0-9a-f]{128}$")]
 
 
@@ -35,7 +41,7 @@ class Preparing(MessageHeader):
     """
 
     kind = "prepare"
-    call: Annotated[int, Field(ge=0, lt=100)]
+    call: Annotated[int, Field(ge=0, lt=MOST_CALLS)]
     request: Request
     keys: Keys | None
     run: Annotated[str, Field(max_length=1024)] | None = None

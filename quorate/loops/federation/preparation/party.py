@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
-from functools import partial
 from math import sqrt
 from pathlib import Path
 from typing import NamedTuple
@@ -21,19 +20,20 @@ from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.files import write_atomically
 from quorate.core.log import print_event
 from quorate.loops.columns.exact import compute_exactly
-from quorate.loops.columns.noisy import compute_with_noise, find_deviation
+from quorate.loops.columns.noisy import find_deviation
 from quorate.loops.columns.prepared import Preparation
+from quorate.loops.columns.privacy_check import make_exact_error, require_private_inputs
 from quorate.loops.columns.request import Request
-from quorate.loops.columns.terms import OwnColumns
+from quorate.loops.columns.terms import OwnColumns, Stages
 from quorate.loops.federation.member.home import load_signer, open_account, open_home
 from quorate.loops.federation.member.invitation import Invitation, read_invitation
 from quorate.loops.federation.preparation.client import Preparer
 from quorate.loops.federation.preparation.messages import Preparing
+from quorate.loops.federation.preparation.payer import Payer
 from quorate.loops.federation.trust_settings import EXAMPLES
 from quorate.loops.privacy.account import Account, choose_preparation_noise
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
 from quorate.loops.script_warnings import warn_in_script
-from quorate.privacy.differential.accounting import Release
 
 _CALLS: Counter[str] = Counter()  # that have ended, by invitation
 RESULTS: dict[str, list[Preparation]] = {}
@@ -74,18 +74,26 @@ def prepare_with_server(
     is_first = (dist.get_rank() if dist.is_initialized() else int(os.environ.get("RANK", "0"))) == 0
     with ExitStack() as stack:
         account = None
-        if privacy is not None and is_first:
+        payer = None
+        if privacy is None:
+            compute_exactly(request, own, people).close()  # which refuses wrong values before the others wait
+        elif is_first:
             account = open_account(privacy, invitation, stack)
-            multiplier = choose_preparation_noise(privacy._settings)
-            pay = partial(_pay, account, Release(multiplier))
-            begin = partial(compute_with_noise, request, own, people, multiplier, pay)
-        else:
-            begin = partial(compute_exactly, request, own, people)
-        begin().close()  # which refuses wrong values before the others wait
+            payer = Payer(account, request, own, people)
+
+        def begin(tickets: Sequence[str]) -> Stages:
+            if privacy is None:
+                return compute_exactly(request, own, people)
+            assert payer is not None
+            return payer.begin(tickets)
+
+        ticket = None if payer is None else payer.ticket
         signer = load_signer(invitation, pinned, pinned is not None) if is_first else None
-        preparer = Preparer(invitation.identity, opening, signer, pinned, begin, print_event)
+        preparer = Preparer(invitation.identity, opening, signer, pinned, ticket, begin, print_event)
         found = _run_in_thread(preparer, options.timeout)
         found = _follow_copy(found, invitation, opening, own, is_new=bool(preparer.names))
+        if payer is not None:
+            payer.note_result()
         if is_first:
             _describe(found, preparer.names, account)
     _CALLS[key] += 1
@@ -93,17 +101,21 @@ def prepare_with_server(
     return found
 
 
+def require_private_columns(invitation: Invitation) -> None:
+    """Raise a `RunError` if this process has columns that epsilon does not cover; the server knows earlier ones."""
+    results = RESULTS.get(invitation.identity.name, ())
+    if any(each.format == 1 for each in results):  # a run of 0.9 keeps its rules, and its record names such columns
+        return
+    if any(each.request.privacy is None for each in results):
+        raise make_exact_error()
+    require_private_inputs()
+
+
 def _read_members(members: Sequence[str] | None) -> frozenset[bytes] | None:
     try:
         return None if members is None else frozenset(map(bytes.fromhex, members))
     except (TypeError, ValueError):
         raise RecipeError(f"`members` is {members!r:.60}", EXAMPLES["members"]) from None
-
-
-def _pay(account: Account, release: Release) -> None:
-    if not account.count_possible(release, 1):
-        raise account.make_refusal("a preparation")
-    account.charge(release)
 
 
 def _run_in_thread(preparer: Preparer, timeout: float) -> Preparation | None:

@@ -13,14 +13,26 @@ import grpc
 import numpy as np
 from pydantic import ValidationError
 
+from quorate.core.errors import DataError, QuorateError
 from quorate.core.files import write_atomically
 from quorate.core.log import Problem
 from quorate.core.terminal import escape_line
 from quorate.loops.columns.prepared import Preparation
+from quorate.loops.columns.privacy_check import make_exact_error
 from quorate.loops.columns.request import Request
 from quorate.loops.federation.preparation.category_table import select_frequent
-from quorate.loops.federation.preparation.messages import HEARTBEAT, Awaiting, Keys, Meeting, Part, Preparing, Stored
-from quorate.loops.federation.wire import Rejected
+from quorate.loops.federation.preparation.messages import (
+    HEARTBEAT,
+    MOST_CALLS,
+    Awaiting,
+    Keys,
+    Meeting,
+    Part,
+    Preparing,
+    Stored,
+)
+from quorate.loops.federation.setup import Setup
+from quorate.loops.federation.wire import Joining, Rejected
 from quorate.network.frames import MessageHeader, frame, unframe
 
 _PATIENCE = 300.0  # seconds for a party's next part
@@ -72,6 +84,22 @@ class Preparations:
             return Preparation.model_validate_json(self._find_path(call).read_bytes())
         return None
 
+    def judge(self, joining: Joining) -> Rejected | None:
+        """Return the refusal of a run's first worker, whose `privacy` would not cover the columns; None admits it."""
+        try:
+            settings = Setup.model_validate(joining.setup).settings
+        except (ValueError, QuorateError):  # for which it is refused anyway
+            return None
+        return None if settings.privacy is None else self._refuse_privacy()
+
+    def _refuse_privacy(self) -> Rejected | None:
+        """Return the refusal of a party with `privacy`, if the run has prepared columns without it."""
+        stored = map(self._read_stored, range(MOST_CALLS))
+        if all(each is None or each.request.privacy is not None for each in stored):
+            return None
+        error = make_exact_error()
+        return Rejected(why=error.problem, hint=error.hint or "", is_final=True)
+
     async def serve(self, name: str, own: Preparing, context: Any) -> MessageHeader | None:
         """Take a party through a preparation; return the last message for it, if there is one."""
         if own.run not in (None, self._run):
@@ -82,6 +110,8 @@ class Preparations:
             if stored is not None and not difference:
                 await context.write(frame(Stored(), stored.model_dump_json().encode()))
                 return None
+            if own.request.privacy is not None and (refusal := self._refuse_privacy()):
+                return refusal
             if self._is_training():
                 if stored is None:
                     return Stored()
@@ -147,7 +177,7 @@ class Preparations:
         different = Rejected(why="the parties' sums don't fit together", hint=_SAME_CALL, is_final=True)
         if len(set(headers)) > 1 or len(set(map(len, contents))) > 1 or (is_summed and len(contents[0]) % 8):
             return different
-        if part.stage == "secret":
+        if part.stage in ("ready", "secret"):
             return frame(part, *contents)
         if part.stage == "result":
             return self._store(call, attempt, part, contents[0]) if len(set(contents)) == 1 else different
@@ -155,7 +185,10 @@ class Preparations:
         assert isinstance(total, np.ndarray)
         if part.stage == "sum":
             return frame(part, total.astype("<i8").tobytes())
-        frequent = select_frequent(total, attempt.request.min_count)
+        try:
+            frequent = select_frequent(total, attempt.request.min_count)
+        except DataError as error:
+            return Rejected(why=error.problem, hint=error.hint or "", is_final=True)
         if frequent is None:  # by chance, which new keys mend
             return Rejected(why="the sum of the categories can't be read", is_final=False)
         return frame(part, frequent)
@@ -164,7 +197,7 @@ class Preparations:
         path = self._find_path(call)
         try:
             result = Preparation.model_validate_json(content)
-            write_atomically(path, result.model_dump_json(indent=1).encode())
+            write_atomically(path, result.model_dump_json(indent=1).encode(), private=True)
         except (ValidationError, OSError) as error:
             self._log(Problem(f"the prepared columns can't be stored in `{path}`: {type(error).__name__}"))
             return Rejected(why="the server can't store the prepared columns", is_final=True)

@@ -295,6 +295,8 @@ class Connections:
                 return await self._preparations.serve(peer.name, joining, context)
             hello = joining.hello
             rejected = self._run.judge(joining.run, hello.training, hello.patience, _has_successor(peer, joining))
+            if rejected is None and self.setup is None:
+                rejected = self._preparations.judge(joining)
             if rejected is not None:
                 self._note_refusal(peer, rejected.why)
                 return rejected

@@ -10,6 +10,7 @@ import torch
 from quorate.core.version import VERSION
 from quorate.engines.grpc import protocol
 from quorate.loops.federation import wire
+from quorate.loops.federation.preparation.server import Preparations
 from quorate.loops.federation.server import connections, enrolment
 from quorate.loops.federation.server.run_identity import RunIdentity
 from quorate.network.frames import frame
@@ -42,7 +43,8 @@ def lines():
 def server(tmp_path, lines):
     run = RunIdentity(tmp_path, tmp_path / "run", "id", lines.append)
     run.note_training(7)
-    return connections.Connections(Identity(tmp_path), run, None, None, lines.append)
+    preparations = Preparations(tmp_path, "run", lambda: False, lines.append)
+    return connections.Connections(Identity(tmp_path), run, None, preparations, lines.append)
 
 
 async def begin_upload(stream, packet=LARGE):
