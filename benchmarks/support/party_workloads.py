@@ -187,6 +187,7 @@ def _distribute(work: ordinary.Workload, way: str, rows: int, steps: int) -> Abs
         return nullcontext()
     settings = {"samples": rows} | json.loads(os.environ.get("SETTINGS", "{}"))
     if way == "federation":
+        settings.setdefault("secure_aggregation", False)  # the runs with masks have rows of their own
         settings |= {"federation": os.environ["INVITATION"], "workers": int(os.environ["WORKERS"]), "steps": steps}
     return quorate.distributed(work.model, work.optimizer, "auto", **settings)
 

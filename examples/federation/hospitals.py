@@ -60,9 +60,7 @@ def train(training: TensorDataset, held_out: TensorDataset, invitation: Path | N
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * len(loader))
     context = nullcontext()
     if invitation is not None:
-        context = quorate.distributed(
-            model, optimizer, "auto", federation=invitation, workers=4, samples=len(training), secure_aggregation=True
-        )
+        context = quorate.distributed(model, optimizer, "auto", federation=invitation, workers=4, samples=len(training))
     with context:
         for _ in range(EPOCHS):
             for x, y in quorate.split_work(loader):

@@ -270,14 +270,14 @@ def distributed(
             "bucketing", or a list of them. Default: none.
         collective: The component for the all-reduce of a process group. Default: "backend", that of PyTorch.
         sparse_collective: The component that sums the sparse messages of a process group. Default: "gather".
-        workers: The number of workers for which a federation waits before it begins. Default: 1, or 3 with
-            `secure_aggregation`.
+        workers: The number of workers for which a federation waits before it begins. With `samples`, give the number of
+            parties. Default: 1, or 3 with `secure_aggregation=True`.
         run: The name of the only run that this worker of a federation may join: the last part of the server's --out.
         downlink: The codec of the changes that a federation's server sends. Default: the same as `codec`.
         outlier_ratio: The factor above the usual size at which a federation's server leaves out an update. None turns
             that check off. Default: 10.
         secure_aggregation: Whether masks let a federation's server read only sums of at least three workers.
-            Default: False, or True with `privacy`.
+            Default: True with `privacy`, and for three or more `workers` with `samples`; otherwise False.
         members: With `secure_aggregation`, the public keys of all workers, so that the server can't add fake ones.
         privacy: The guarantee with which the parties of a federation run DP-SGD on their pooled rows, such as
             `quorate.DifferentialPrivacy(epsilon=3, delta=1e-5)`. It needs `samples`.

@@ -26,7 +26,13 @@ from quorate.exchange.named_buckets import bucket_layout
 from quorate.loops.bits_setting import read_bits
 from quorate.loops.federation.naming import Naming
 from quorate.loops.federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers, is_adam
-from quorate.loops.federation.trust_settings import EXAMPLES, FEWEST_SUMMED, choose_trust_defaults, require_valid_trust
+from quorate.loops.federation.trust_settings import (
+    EXAMPLES,
+    FEWEST_SUMMED,
+    UNMASKED,
+    choose_trust_defaults,
+    require_valid_trust,
+)
 from quorate.loops.parties.party import read_own_data
 from quorate.loops.privacy.guarantee import Guarantee, read_privacy
 from quorate.loops.protection_hints import suggest_protection
@@ -56,8 +62,10 @@ _Text = Annotated[str, Field(max_length=LONGEST_TEXT)]
 _Table = str | dict[str, Any]
 _Shapes = tuple[tuple[str, tuple[Count, ...]], ...]
 _COMPONENTS = ("codec", "downlink", "outer_optimizer", "aggregator", "pre_aggregator")
-_DERIVED = ("program", "has_default_codec", "own_data")
+_DERIVED = ("program", "has_default_codec", "has_default_masks", "own_data")
 _OWN_STEPS = "; with `samples`, it counts the steps over all parties' data, so leave it out if a loader gives it"
+_WITHOUT_MASKS = f"it masks its updates, but the run was begun without masks; to go on unmasked, pass {UNMASKED}"
+_WITH_MASKS = "it does not mask its updates, but the run has masks; pass secure_aggregation=True"
 _PROGRAMS = (*RULES, "synchronous_sgd")
 _OF_RULES = {name for settings in RULES.values() for name in settings}
 
@@ -88,6 +96,8 @@ class Settings(BaseModel):
     seed: Count = 0
     has_default_codec: bool = False
     secure_aggregation: Annotated[bool, Field(strict=True)] = False
+    has_default_masks: Annotated[bool, Field(exclude=True)] = False
+    """Whether a party has left that setting to its number of `workers`; this is neither sent nor stored."""
     members: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] | None = None
     audits: Annotated[float, Field(ge=0, le=1)] = 0.0
     auditor: AuditorSettings | None = None
@@ -154,6 +164,11 @@ class Settings(BaseModel):
             default = choose_streamed_codec(settings.build_aggregator(1))
             settings = settings.model_copy(update={"codec": default, "has_default_codec": program == "auto"})
         settings.require_valid()
+        if own_data and "workers" not in values and not settings.secure_aggregation:
+            raise RecipeError(
+                "`samples` needs `workers`; otherwise the first party would begin alone, and without masks",
+                "add the number of parties, as in workers=3",
+            )
         return settings
 
     @property
@@ -428,7 +443,9 @@ class Setup(BaseModel):
         for (name, ours), (_, theirs) in zip(self.settings, other.settings, strict=True):
             if ours != theirs and name == "own_data":
                 return "it gives `samples`, but the other workers don't" if theirs else "it lacks the others' `samples`"
-            if ours != theirs:
+            if ours != theirs and name == "secure_aggregation":
+                return _WITHOUT_MASKS if theirs else _WITH_MASKS
+            if ours != theirs and name != "has_default_masks":
                 text = f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
                 return text + _OWN_STEPS if name == "steps" and self.settings.own_data else text
         if any(getattr(other, name) != getattr(self, name) for name in ("is_adaptive", "lookahead", "adaptive_rate")):

@@ -15,6 +15,9 @@ from quorate.programs.rounds.method import Weighting
 
 FEWEST_SUMMED = 3
 _UNMASKING_HOLDERS = 3  # who can read each term if they collude with the server
+UNMASKED = "secure_aggregation=False"
+OR_UNMASKED = f"; or pass {UNMASKED} on all workers, which lets the server read each one's updates"
+"""Ends the hint for a script that can't work under masks."""
 EXAMPLES = {
     "max_gain": "a number of steps, at least 1, as in max_gain=2",
     "secure_aggregation": "secure_aggregation=True",
@@ -53,10 +56,15 @@ class _Settings(Protocol):
 def choose_trust_defaults(settings: _Settings, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that the protections change, given a script's arguments."""
     changes: dict[str, Any] = {}
-    if (settings.secure_aggregation or settings.audits) and given.get("codec", "int8") not in ("int8", "identity"):
+    has_masks = settings.secure_aggregation
+    if settings.own_data and "secure_aggregation" not in given:
+        has_masks = settings.workers >= FEWEST_SUMMED
+        changes = {"secure_aggregation": has_masks, "has_default_masks": True}
+    if (has_masks or settings.audits) and given.get("codec", "int8") not in ("int8", "identity"):
         raise RecipeError(
             f"changes with the codec {given['codec']!r} can't be added under masks, or compared in an audit",
-            "leave out `codec`; `downlink` still chooses that of the server's changes",
+            "leave out `codec` (`downlink` still chooses that of the server's changes)"
+            + ("" if settings.audits or settings.privacy else OR_UNMASKED),
         )
     if settings.secure_aggregation and "workers" not in given:
         changes["workers"] = FEWEST_SUMMED
@@ -114,7 +122,7 @@ def _require_valid_masks(settings: _Settings) -> None:
     if not is_mean(settings.build_aggregator(1)):
         raise RecipeError(
             "this `aggregator` or `pre_aggregator` reads each update, which secure aggregation hides",
-            "check the workers by `audits` instead, which work under masks",
+            "leave it out (`audits` can check workers without `samples` under masks)" + OR_UNMASKED,
         )
 
 

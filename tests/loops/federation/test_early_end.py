@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import quorate
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateWarning, RunError
 from quorate.loops.script import search
 from quorate.programs.rounds.messages import PARAMETERS
 from tests.loops.roles import is_computed
@@ -78,6 +78,7 @@ def test_a_small_masked_party_without_samples_ends_the_run_and_all_learn_the_rem
 def test_parties_end_too_early_unless_they_come_near_their_steps_or_stop_after_a_validation(
     world, sizes, settings, remedy
 ):
+    settings = {"secure_aggregation": False} | settings
     machines = [
         world.start(train, n, batches=b, samples=4 * b, workers=3, steps=40, **settings) for n, b in enumerate(sizes)
     ]
@@ -102,6 +103,14 @@ def test_masked_parties_without_steps_learn_the_remedy_too(world):
     machines = [world.start(train, n, batches=b, samples=4 * b, **MASKED) for n, b in enumerate((2, 50, 50))]
     world.run()
     assert all(any("had steps left. Iterate over" in line for line in each.lines) for each in (world, *machines))
+
+
+@pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
+def test_a_loop_that_default_masks_cut_short_ends_with_an_error(world):
+    for number, batches in enumerate((2, 8, 8)):
+        world.start(train, number, batches=batches, samples=4 * batches, workers=3)
+    with pytest.raises(RunError, match=r"(?s)ended at step 4, long before.*secure_aggregation=False"):
+        world.run()
 
 
 def test_the_last_worker_is_not_told_that_the_run_goes_on(world):

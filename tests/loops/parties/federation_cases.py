@@ -47,7 +47,8 @@ def train_privately(number, federation):
     model, optimizer, loader = engine.make_private(
         module=model, optimizer=optimizer, data_loader=loader, noise_multiplier=0.5, max_grad_norm=10.0
     )
-    with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, samples=SIZES[number]):
+    settings = {"workers": 3, "samples": SIZES[number], "secure_aggregation": False}  # the last party goes on alone
+    with quorate.distributed(model, optimizer, "auto", federation=federation, **settings):
         for _ in range(2):
             for x, y in quorate.split_work(loader):
                 take_step(model, optimizer, x, y)

@@ -21,6 +21,7 @@ from quorate.loops.federation.masks.words import (
     encode_numbers,
     join_words,
 )
+from quorate.loops.federation.trust_settings import OR_UNMASKED
 from quorate.privacy.secure_aggregation.common.openings import open_masks
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.programs.local_steps.fragments import Fragment
@@ -103,7 +104,8 @@ class MaskingPacker(Packer):
         """Send a fragment only after new steps: otherwise, it would hide nothing in a sum, or repeat another one."""
         if not usual.buckets and not self._method.streams:  # such a one may have the running statistics
             raise QuorateError(
-                f"fragment {fragment} has no parameters, which secure aggregation needs", "fewer `fragments`"
+                f"fragment {fragment} has no parameters, which secure aggregation needs",
+                "use fewer `fragments`" + OR_UNMASKED,
             )
         terms = self._terms.get(fragment)
         if terms is None or not usual.buckets or update.made <= self._made.get(fragment, self._made_before):
@@ -124,7 +126,7 @@ class MaskingPacker(Packer):
         if BUFFERS in extras:
             raise QuorateError(
                 "training has changed a buffer that is no running statistic, which secure aggregation can't add up",
-                "register it with `persistent=False`, so that each worker keeps its own",
+                "register it with `persistent=False`, so that each worker keeps its own" + OR_UNMASKED,
             )
         statistics = extras.get(STATISTICS)
         has_only_statistics = statistics is not None and not any(peaks.any() for _, peaks in change.messages)
@@ -198,5 +200,5 @@ class MaskingPacker(Packer):
             raise RunError(
                 "the server asks for this worker's model, but its optimizer has a state, so that model may show its"
                 " data",
-                "start it without a checkpoint; or load only weights that the server may read",
+                "start it without a checkpoint, or load only weights that the server may read" + OR_UNMASKED,
             )

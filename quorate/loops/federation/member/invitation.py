@@ -27,8 +27,8 @@ class Invitation(NamedTuple):
     run: str | None = None
 
 
-def read_invitation(given: str | os.PathLike[str], log: Callable[[str], None]) -> Invitation:
-    """Read a file, whatever its permissions are, or the variable NAME for "env:NAME"."""
+def read_invitation(given: str | os.PathLike[str], log: Callable[[str], None] | None = None) -> Invitation:
+    """Read a file, unless all users can read it, or the variable NAME for "env:NAME"."""
     text = os.fspath(given)
     if text.lstrip().startswith("{"):  # an error about a missing file would show the key
         raise DataError("`federation` is the text of a secret, not its place", 'federation="env:NAME"')
@@ -41,7 +41,10 @@ def read_invitation(given: str | os.PathLike[str], log: Callable[[str], None]) -
     else:
         bundle = bundles.read(path, may_be_mounted=True)
         if _is_exposed(path):
-            log(f"warning: all users of this machine can read `{path}`; to prevent that: chmod o-r {quote_path(path)}")
+            raise DataError(
+                f"`{path}` holds a private key, but all users of this machine can read it",
+                f'chmod 600 {quote_path(path)}; or put its text into a variable, and pass federation="env:NAME"',
+            )
     is_shared = bundle.quorate == "secret"
     identity = ClientIdentity._from_bundle(bundle, path, "secret" if is_shared else "client")
     if text.startswith(_VARIABLE):

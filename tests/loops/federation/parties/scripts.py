@@ -32,7 +32,12 @@ def solve(sizes, spread=1.0, weighting="samples"):
 
 
 def train(machine, federation, rows, program="auto", epochs=6, spread=1.0, split=True, before_step=None, **settings):
-    """Run the script of one machine, with a schedule for the length of its own loader."""
+    """Run the script of one machine, with a schedule for the length of its own loader.
+
+    It has no masks, unless `secure_aggregation` is True, or None for Quorate's default.
+    """
+    if settings.setdefault("secure_aggregation", False) is None:
+        del settings["secure_aggregation"]
     party = settings.pop("party", machine.number)
     after_epoch = settings.pop("after_epoch", lambda run: False)
     x, y = make_rows(party, rows, spread)

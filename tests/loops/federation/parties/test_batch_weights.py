@@ -22,10 +22,12 @@ from tests.loops.parties.joined import CASES, EXACT, Case, measure_error, train_
 from tests.loops.roles import is_computed
 
 MASKS = pytest.mark.parametrize("masks", [False, True], ids=["plain", "masked"])
+PLAIN = {"workers": 3, "secure_aggregation": False}
 ALLOWS_WARNINGS = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 
 
 def train(machine, federation, case, **settings):
+    settings.setdefault("secure_aggregation", False)
     settings.setdefault("before_step", lambda _: machine.sleep(0.1))
     return train_party(case, machine.number, federation=federation, workers=len(case.batches), **settings)
 
@@ -99,7 +101,7 @@ def test_parties_with_alike_data_take_local_steps_only_if_their_denominators_are
         generator = torch.Generator().manual_seed(machine.number)
         model = nn.Linear(50, 1)
         optimizer = torch.optim.Adam(model.parameters(), 0.01)
-        with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, samples=500):
+        with quorate.distributed(model, optimizer, "auto", federation=federation, samples=500, **PLAIN):
             for _ in quorate.split_work(range(90)):
                 if is_computed():
                     machine.sleep(0.1)
@@ -126,7 +128,7 @@ def test_no_denominator_is_sent_if_a_party_has_opacus(world):
         model = GradSampleModule(joined.make_model(case))
         settings = {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "expected_batch_size": 8}
         optimizer = DPOptimizer(torch.optim.SGD(model.parameters(), 0.2), **settings)
-        with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, samples=80):
+        with quorate.distributed(model, optimizer, "auto", federation=federation, samples=80, **PLAIN):
             for step in range(case.steps):
                 optimizer.zero_grad()
                 joined.compute_loss(case, model, *joined.draw_batch(case, 2, step)).backward()

@@ -28,6 +28,7 @@ def pull(machine, federation, steps=30, before_step=lambda step: None, **setting
     target = make_target(machine.number)
     noise = torch.Generator().manual_seed(10 + machine.number)
     objects = {"scheduler": [], "sampler": [], "scaler": []}
+    settings.setdefault("secure_aggregation", False)
     weights, times = [], []
     with quorate.distributed(
         model, optimizer, "auto", federation=federation, samples=10, workers=3, **objects, **settings

@@ -95,15 +95,24 @@ def test_fedavg_weights_each_party_by_its_rows(world, masks):
 
 
 @pytest.mark.promise
-def test_with_masks_the_server_gets_no_size_and_no_metric(world):
+def test_by_default_the_server_gets_no_size_and_no_metric(world):
     world.heard = deque()
-    start(world, secure_aggregation=True, epochs=2, after_epoch=validate)
+    start(world, secure_aggregation=None, epochs=2, after_epoch=validate, before_step=lambda _: quorate.log(own=1.0))
     world.run()
     headers = [packet.header for _, packet in world.heard]
     assert all(packet.tensors.keys() <= {"masked"} for _, packet in world.heard if isinstance(packet.header, Term))
     updates = [each for each in headers if isinstance(each, Update) and each.schedule]
     assert not any(each.samples or each.schedule.numbers or each.passes for each in updates)
+    assert not any(each.first_batch or each.scale or each.cursor for each in updates)
+    assert {len(each.report.values) for each in updates if each.report} == {0}
     assert len({(each.step, each.schedule.rates) for each in updates}) == len({each.step for each in updates})
+
+
+def test_a_third_party_does_not_join_without_masks_unless_it_says_so(world):
+    for party, rows in enumerate(SIZES):
+        world.start(train, party, at=0.5 * (party == 2), rows=rows, workers=2, secure_aggregation=None)
+    with pytest.raises(RunError, match=r"(?s)3 parties are connected, but the run has no masks.*workers=3"):
+        world.run()
 
 
 @pytest.mark.promise
