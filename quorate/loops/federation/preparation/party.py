@@ -62,7 +62,7 @@ def prepare_with_server(
     """Return the result of all parties, or that which the run has stored."""
     if not isinstance(options.invitation, str | os.PathLike):
         raise QuorateError(f"`federation` must be a path, got {options.invitation!r}", 'federation="invitation.json"')
-    invitation = read_invitation(options.invitation, print_event)
+    invitation = read_invitation(options.invitation)
     if invitation.is_shared:
         raise QuorateError(
             "`prepare_columns` needs each party once, but a shared secret does not tell them apart",

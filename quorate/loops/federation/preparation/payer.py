@@ -89,8 +89,9 @@ class Payer:
                     " the parties or their rows have changed again",
                     f"start the same parties with the same rows, which costs nothing; {self._hint}",
                 )
-            if not self._account.count_possible(self._release, 1):
-                raise self._account.make_refusal("a preparation")
+            # Columns are of no use without a training, which reserves as much again for its validations.
+            if self._account.count_possible(self._release, 2) < 2:
+                raise self._account.make_refusal("a preparation and a training")
         return self._compute(partial(self._pay, name))
 
     def _pay(self, name: str) -> Randomness:
