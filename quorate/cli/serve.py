@@ -143,6 +143,10 @@ def serve(
             show_default=False,
         ),
     ] = None,
+    no_api_key: Annotated[
+        bool,
+        typer.Option("--no-api-key", help="Allow an --http address beyond this machine without an API key."),
+    ] = False,
     device: Device = None,
     threads: Threads = None,
     precision: PrecisionOption = Precision.FLOAT32,
@@ -152,7 +156,7 @@ def serve(
     A language model is served with OpenAI's API instead: POST /v1/completions and /v1/chat/completions, GET /v1/models.
     """
     from quorate.network.allowed_hosts import parse_names
-    from quorate.serving.endpoint.access import Access, read_key
+    from quorate.serving.endpoint.access import Access, read_key, require_loopback
     from quorate.serving.endpoint.roles import NextSettings
     from quorate.serving.start import Asked, running
     from quorate.serving.tiers.batching import BatchSettings
@@ -172,6 +176,8 @@ def serve(
     if address is None and (named := [name for name, value in of_http.items() if value]):
         raise RecipeError(f"--{named[0]} is for the HTTP endpoint, and this role has none", f"--http {_HTTP}")
     access = Access(None if address is None else read_key(api_key_file), allow_origin or ())
+    if address is not None and not (access.needs_key or no_api_key):
+        require_loopback(address)
     if "*" in access.origins and not access.needs_key:
         _log("every web page that a browser opens can use the model: --allow-origin is `*`, and there is no API key")
     has_tiers = role in (Role.DEVICE, Role.EDGE, Role.CLOUD)  # which compute on the CPU only

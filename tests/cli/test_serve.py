@@ -23,6 +23,8 @@ from tests.commands import refusal, started
         (["--allow-origin", "example.org"], "--allow-origin takes SCHEME://HOST[:PORT]"),
         (["--as", "cloud", "--identity", "net", "--allow-origin", "*"], "--allow-origin is for the HTTP endpoint"),
         (["--api-key-file", "none"], "the file of --api-key-file can't be read"),
+        (["--http", "0.0.0.0:8000"], "without an API key, anybody who reaches 0.0.0.0:8000 could use the model"),
+        (["--http", "0.0.0.0:8000", "--no-api-key"], "is not a run folder"),
         (["--device", "gpu"], "--device takes cpu, cuda, cuda:N, mps or auto; got `gpu`"),
         (["--device", "cuda:99"], "`--device cuda:99` is given, but PyTorch finds"),
         ([], "is not a run folder"),

@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorate.core.errors import RecipeError
+from quorate.network.addresses import parse_address
+from quorate.network.allowed_hosts import is_loopback
 from quorate.network.http_refusal import Refused
 
 if TYPE_CHECKING:
@@ -46,6 +48,20 @@ def read_key(file: Path | None) -> str | None:
             "generate one with openssl rand -hex 32",
         )
     return key
+
+
+def require_loopback(address: str) -> None:
+    """Refuse an address for an endpoint without a key, unless only this machine can reach it.
+
+    Raises:
+        RecipeError: If other machines can.
+    """
+    host, _ = parse_address(address, min_port=0)
+    if not is_loopback(host.lower()):
+        raise RecipeError(
+            f"without an API key, anybody who reaches {address} could use the model",
+            f"give --api-key-file FILE or set {KEY_VARIABLE}; or --no-api-key, if a firewall controls access",
+        )
 
 
 class Access:
