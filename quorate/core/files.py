@@ -60,13 +60,14 @@ def write_atomically(path: Path, content: bytes | Iterable[bytes | memoryview], 
 
     Args:
         content: the file's bytes, or an iterable of chunks.
-        private: whether only the owner may read the file, from its creation on.
+        private: whether only the owner may read the file, from its creation on. A private file stays so when
+            it is replaced.
 
     Raises:
         WriteError: if that is not possible; the file stays as it was.
     """
     try:
-        _write_atomically(path, content, private)
+        _write_atomically(path, content, private or is_private(path))
     except OSError as error:
         raise WriteError(path, error) from error
 
@@ -269,15 +270,28 @@ def private_folder(folder: Path, own: Callable[[str], bool] = lambda name: True)
     entries = list(folder.iterdir())
     found = [each for each in entries if own(each.name)]
     within = [each for entry in found if entry.is_dir() and not entry.is_symlink() for each in entry.rglob("*")]
-    for path in (*found, *within, *([folder] if len(found) == len(entries) else [])):
-        with suppress(FileNotFoundError, PermissionError):  # another process has deleted it, or it is somebody else's
-            if not path.is_symlink():
-                path.chmod(path.stat().st_mode & 0o700)
+    make_private([*found, *within, *([folder] if len(found) == len(entries) else [])])
     before = os.umask(0o077)
     try:
         yield
     finally:
         os.umask(before)
+
+
+def make_private(paths: Iterable[Path]) -> None:
+    """Take away the permissions of all users but the owner; links are not followed."""
+    for path in paths:
+        with suppress(OSError):  # it is deleted or somebody else's, or the file system has no modes
+            if not path.is_symlink() and not is_private(path):
+                path.chmod(path.stat().st_mode & 0o700)
+
+
+def is_private(path: Path) -> bool:
+    """Return whether a file or folder exists, and only its owner has permissions for it."""
+    try:
+        return not path.stat().st_mode & 0o077
+    except OSError:
+        return False
 
 
 def require_private(path: Path) -> None:

@@ -1,5 +1,7 @@
 """The folder of a run: created once, locked while a process writes to it, finished with results and report.
 
+Only its owner can read it, since a model and its metrics reveal training data.
+
 Files:
     run.json: how the run was started, its status and its result; see `create`.
     recipe.toml: the recipe with all defaults, from which the run can be repeated.
@@ -60,11 +62,19 @@ from torch import Tensor
 
 from quorate.core import checkpoint, locks
 from quorate.core.errors import QuorateError, RunError, Stopped
-from quorate.core.files import _format_recipe, parse_toml, quote_path, write_atomically, write_json
+from quorate.core.files import (
+    _format_recipe,
+    is_private,
+    make_private,
+    parse_toml,
+    quote_path,
+    write_atomically,
+    write_json,
+)
 from quorate.core.log import Problem
 from quorate.core.release_rules import ReleaseRules, began_before
 from quorate.core.run_facts import RunFacts
-from quorate.core.settings import RecordSettings, validate_settings
+from quorate.core.settings import PrivacySettings, RecordSettings, validate_settings
 from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
 from quorate.runs.model.code_files import describe_code
@@ -218,6 +228,10 @@ def _hash_recipe(recipe: Recipe) -> str:
     tables = parse_toml(recipe.to_toml())
     del tables["workers"]
     tables["record"]["evaluate"] = recipe.record.evaluate  # stored digests include its default
+    if recipe.privacy == PrivacySettings():
+        tables.pop("privacy", None)
+    else:
+        tables["privacy"].setdefault("secure_aggregation", False)
     return hashlib.sha256(json.dumps(tables, sort_keys=True, default=str).encode()).hexdigest()
 
 
@@ -297,7 +311,7 @@ def warn_if_data_changed(folder: Path, training: Any, log: Callable[[str], None]
 
 
 def reserve_folder(out: Path | None, name: str, now: datetime.datetime | None = None) -> Path:
-    """Return an empty folder for a new run, creating it if it is missing.
+    """Return an empty, private folder for a new run, creating it if it is missing.
 
     Args:
         out: the folder, which must not hold a run yet; None for a new one below `runs/`.
@@ -328,6 +342,7 @@ def reserve_folder(out: Path | None, name: str, now: datetime.datetime | None = 
             raise RunError(f"`{out}` is not empty, and is not a run folder", "name another folder with --out")
     except OSError as error:
         raise RunError(f"can't write to `{out}`: {error.strerror}", "name another folder with --out") from error
+    make_private([out.resolve()])
     return out
 
 
@@ -336,7 +351,7 @@ def _create_unique_folder(name: str, now: datetime.datetime) -> Path:
     while True:
         folder = unused_folder_path(name, now)
         try:
-            folder.mkdir(parents=True)
+            folder.mkdir(mode=0o700, parents=True)
         except FileExistsError:
             continue
         except OSError as error:
@@ -509,7 +524,15 @@ def lock_folder(folder: Path) -> Iterator[None]:
             raise RunError(f"`{folder}` is in use by a running process") from error
         except OSError as error:
             raise RunError(f"`{folder}` can't be locked: {error.strerror or error}", "check its permissions") from error
+        held.callback(_protect_files, folder)
         yield
+
+
+def _protect_files(folder: Path) -> None:
+    """Make the files of a private folder private themselves, so that they stay so when they are moved or copied."""
+    if is_private(folder):
+        with suppress(OSError):
+            make_private(folder.rglob("*"))
 
 
 def sha256(*parameters: Tensor) -> str:

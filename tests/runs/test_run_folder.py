@@ -178,3 +178,24 @@ def test_a_failed_run_says_why(error, says, recipe, tmp_path):
     where = make(tmp_path / "run", recipe)
     run_folder.record_failed(where, error)
     assert (run_folder.read(where)["status"], run_folder.read(where)["error"]) == ("failed", says)
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_only_the_owner_can_read_a_run(monkeypatch, tmp_path, recipe, is_named):
+    monkeypatch.chdir(tmp_path)
+    where = make(tmp_path / "run" if is_named else None, recipe)
+    assert where.stat().st_mode & 0o777 == 0o700
+    with run_folder.hold_while_running(where):
+        (where / "checkpoints").mkdir()
+        (where / "checkpoints" / "model").touch()
+    run_folder.update(where, {"status": "finished"})
+    assert not [path for path in where.rglob("*") if path.stat().st_mode & 0o077]
+
+
+def test_a_run_that_its_owner_has_shared_stays_shared(tmp_path, recipe):
+    where = make(tmp_path / "run", recipe)
+    where.chmod(0o750)
+    (where / "recipe.toml").chmod(0o640)
+    with run_folder.hold_while_running(where):
+        pass
+    assert (where / "recipe.toml").stat().st_mode & 0o777 == 0o640

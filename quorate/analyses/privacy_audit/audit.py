@@ -85,7 +85,7 @@ def audit(
     """
     prepared, training = _prepare(recipe, data)
     given = final(training)
-    folder.mkdir(parents=True, exist_ok=True)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)  # it will hold reconstructed samples
     (key,) = compute_keys([recipe], data, "audit", FORMAT, given, recipe.old_reading, task=training.task)
     store = PartStore(folder / FILE, "part", key=key.digest)
     parts = {name: line["found"] for name, line in store.lines.items() if not fresh and is_unchanged(line.get("files"))}

@@ -91,7 +91,7 @@ def newest_copy(copies: list[Copy]) -> Copy:
 
 def write_copy(where: Path, copy: Copy, rank: int) -> None:
     """Write a copy's `recipe.toml` and `run.json` to a folder, and mark the folder as belonging to `rank`."""
-    where.mkdir(parents=True, exist_ok=True)
+    where.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomically(where / "recipe.toml", copy.recipe.encode())
     facts = {name: each for name, each in copy.facts.items() if name != "rank"}
     write_json(where / "run.json", facts | ({"rank": rank} if rank else {}))
