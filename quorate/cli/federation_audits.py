@@ -77,6 +77,7 @@ def audit(
     from quorate.runs import run as runs
     from quorate.runs.federation.auditor import read_clients, run_auditor
     from quorate.runs.federation.home import private_home
+    from quorate.runs.recipe.private_defaults import with_private_defaults
     from quorate.tasks.data import readable
 
     is_script = recipe.name.partition(":")[0].endswith(".py")
@@ -86,7 +87,7 @@ def audit(
         )
     use_proxy(proxy)
     identity = ClientIdentity.load(bundle)
-    chosen = None if is_script else runs.load_recipe(recipe, seed, None)
+    chosen = None if is_script else with_private_defaults(runs.load_recipe(recipe, seed, None))
     listed = read_clients(clients)
     folder = _choose_home(bundle, home)
     try:

@@ -109,6 +109,7 @@ def check(
         raise RecipeError("no recipe is given", "quorate check first_run, or quorate check --gpus")
     from quorate.runs import forecast
     from quorate.runs import run as runs
+    from quorate.runs.recipe.private_defaults import predict_private_defaults
     from quorate.runs.recipe_summary import collective_name, essential_lines, summary
     from quorate.runs.workload import workload_for_recipe
 
@@ -120,12 +121,15 @@ def check(
         notes = require_provable(chosen, data)
     workload = workload_for_recipe(chosen, chosen.workers)
     found = workload.details(chosen, data)
-    lines = [*summary(chosen), *found.lines]
+    real, difference = predict_private_defaults(chosen)
+    lines = [*summary(real), *found.lines]
+    if difference:
+        lines.append(("across machines", difference))
     checked = forecast.check_run(chosen, data)
     lines[2:2] = checked.describe(details)  # after the program and the workers
     table = Table(show_header=False, box=None, pad_edge=False)
     shown = lines if details else essential_lines(lines)
-    for label, text in workload._arrange_check(chosen, shown, details=details):
+    for label, text in workload._arrange_check(real, shown, details=details):
         table.add_row(label, text)
     out_console.print(f"{recipe}: {'ok' if checked.refusal is None else 'too large'}", markup=False)
     out_console.print(table)

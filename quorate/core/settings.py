@@ -464,9 +464,12 @@ class PrivacySettings(_Settings):
 
     Args:
         secure_aggregation: whether the server can read only the sum of the updates. `true`: use the protocol with key
-            holders; or a protocol's name, or a table with its name and settings. Weights are those of plain averaging,
-            scaled to fit the clients that the server knows. A client with more samples that connects later joins the
-            next round, or restarts a round that needs it.
+            holders; or a protocol's name, or a table with its name and settings. If it is left out, it is on in a real
+            federation of three or more clients, and off in `quorate run`. Weights are those of plain averaging, scaled
+            to fit the clients that the server knows. A client with more samples that connects later joins the next
+            round, or restarts a round that needs it.
+        results_by_client: whether a client sends the server metrics and statistics about itself alone, and its loss
+            although noise protects it. None: in a real federation, only without secure aggregation and noise.
         min_clients: minimum number of updates in a sum; clients and key holders refuse to reveal a sum of fewer.
         members: public keys of the clients that may take part, 64 hexadecimal digits each, by number; None: the first
             key of each client is accepted, and later ones that its certificate signs.
@@ -496,6 +499,7 @@ class PrivacySettings(_Settings):
     """
 
     secure_aggregation: bool | str | dict[str, Any] = False
+    results_by_client: bool | None = None
     min_clients: int = Field(default=3, ge=2)
     members: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] | None = None
     auditors: tuple[AuditorSettings, ...] | None = None
@@ -511,6 +515,16 @@ class PrivacySettings(_Settings):
     example_clip_norm: float | None = Field(default=None, gt=0)
     example_noise_multiplier: float = Field(default=0.0, ge=0)
     count_noise_multiplier: float = Field(default=8.0, gt=0)
+
+    @property
+    def _decides_masks(self) -> bool:
+        """Whether `secure_aggregation` is given; see `quorate.runs.recipe.private_defaults`."""
+        return "secure_aggregation" in self.model_fields_set
+
+    @property
+    def _keeps_results(self) -> bool:
+        """Whether clients keep the results that are about them alone."""
+        return self.results_by_client is False
 
     @property
     def _hides_data(self) -> bool:

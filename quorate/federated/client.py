@@ -46,9 +46,9 @@ from quorate.federated.pooled_measures import SUMS, PooledMeasure, find_pooled_m
 from quorate.federated.private_updates import (
     equal_weights,
     find_privacy,
-    hides_losses,
     private_updates,
     train_privately,
+    withholds_losses,
 )
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
@@ -169,6 +169,12 @@ class Client:
         """Whether the recipe's clients train; if not, they refuse every training request."""
         return self.program is None or trains_model(self.program)
 
+    @property
+    def keeps_results(self) -> bool:
+        """Whether metrics and statistics about a single client stay with it."""
+        privacy = find_privacy(self.uplink)
+        return privacy is not None and privacy.settings._keeps_results
+
     @cached_property
     def statistics(self) -> SiteStatistics:
         """The statistics that the recipe allows the server to ask for."""
@@ -195,6 +201,7 @@ class Client:
         assert self.schema is not None
         own = self.disclosure()
         disclosure = replace(own, min_cell=max(own.min_cell, self.study.min_cell), own_min_cell=own.min_cell)
+        disclosure = replace(disclosure, keeps_results=self.keeps_results)
         trained_on, tested = self._training_indices(client, shard), self.evaluator.find_test_data(client, shard)
         if find_scored_split(self.program):
             trained_on = _NO_SAMPLES
@@ -712,7 +719,7 @@ class Client:
                 "loss": done.loss,
                 **outcome.numbers,
             }
-            if self.withholds_loss or hides_losses(privacy):
+            if self.withholds_loss or withholds_losses(privacy):
                 numbers["loss"] = 0.0
             if self.pooled is not None:
                 messages[SUMS] = (self._sum_measure(task, self.pooled),)

@@ -124,6 +124,13 @@ def hides_losses(privacy: Privacy | None) -> bool:
     return adds_noise or privacy.settings.example_noise_multiplier > 0
 
 
+def withholds_losses(privacy: Privacy | None) -> bool:
+    """Return whether replies have no loss: with `hides_losses`, and also if only the server adds noise, on request."""
+    return hides_losses(privacy) or (
+        privacy is not None and protects_clients(privacy) and privacy.settings._keeps_results
+    )
+
+
 def charge(privacy: Privacy, client: int, round: int, what: Charge) -> None:
     """Charge a client's own privacy ledger, if it has one; in a real federation this stops a server asking too often.
 

@@ -247,7 +247,7 @@ class ProtectedUpdates:
             *parts, last = (part.reshape(-1) for part in messages[name])  # running statistics are at the end
             entries += [*parts, last[: len(last) - count]]
             buffers.append(last[len(last) - count :])
-        return torch.cat(entries), torch.cat(buffers)
+        return torch.cat(entries or [torch.empty(0)]), torch.cat(buffers)  # an algorithm may share no update
 
     def reply(self, request: Request, own: Participant) -> InMemoryReply:
         """Handle a request of the secure-aggregation protocol on a client.

@@ -31,7 +31,7 @@ from quorate.federated.client_selection import ClientStatistics
 from quorate.federated.lazy_updates import UpdateSum
 from quorate.federated.pooled_measures import SUMS, find_pooled_measure
 from quorate.federated.private_mean import private_mean
-from quorate.federated.private_updates import equal_weights, find_privacy, hides_losses
+from quorate.federated.private_updates import equal_weights, find_privacy, withholds_losses
 from quorate.federated.protected_updates import (
     LOSS_TOO_LARGE,
     MEASURE_TOO_LARGE,
@@ -375,7 +375,7 @@ class ServerModel:
         self, replies: Sequence[Reply], weights: Sequence[float], revealed: Revealed | None
     ) -> float:
         """Return the weighted mean of the clients' training losses; nan if clients withhold them."""
-        if hides_losses(find_privacy(self._uplink)):
+        if withholds_losses(find_privacy(self._uplink)):
             return math.nan
         if revealed is not None:
             return revealed.loss

@@ -39,6 +39,7 @@ class Disclosure:
         min_pair: The smallest number of people, other than 0, who share two categories of different predictors.
         max_leverage: The largest share that one person may have in any combination of a model's columns.
         own_min_cell: The `min_cell` of the site's rules alone, which no recipe changes.
+        keeps_results: Whether the site sends no count, metric or description of its own, however large it is.
     """
 
     min_cell: int = 5
@@ -49,6 +50,7 @@ class Disclosure:
     max_leverage: float = 1.0
     own_min_cell: int = 1
     _has_true_values: bool = False  # the operator has approved that extreme values count as they are
+    keeps_results: bool = False
 
 
 @dataclass(frozen=True)

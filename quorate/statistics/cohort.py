@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +16,7 @@ import numpy as np
 from quorate.core.settings import StudySettings
 from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic, late_entry, survival
 from quorate.statistics.base import Renamed, add_prefix
-from quorate.statistics.cohort_counts import CohortCells, CohortSums, Layout
+from quorate.statistics.cohort_counts import NO_COLUMN, CohortCells, CohortSums, Layout
 from quorate.statistics.cohort_groups import PREFIX, Grouping, find_grouping
 from quorate.statistics.cohort_layout import LEFT_OUT, MOST_OUTCOMES
 from quorate.statistics.log_rank import LogRankSums, compare_curves, describe_test
@@ -93,7 +94,8 @@ def describe(
     numbers = sorted(own.by_site)
     by_site = _Columns(*(np.stack([own.by_site[each][name] for each in numbers]) for name in _Columns._fields))
     overall = _withhold_pooled(layout, rule, pooled, plan, by_site)
-    columns = _Columns(*(np.concatenate(both) for both in zip(overall, by_site, strict=True)))
+    has_column = np.array([sums.by_site[each]["flags"][-1] != NO_COLUMN for each in numbers])
+    columns = _Columns(*(np.concatenate([a, b[has_column]]) for a, b in zip(overall, by_site, strict=True)))
     quartiles = yield from find_quartiles(layout, choose_variables(layout, settings), settings.min_cell)
     notes = list(_list_notes(layout, settings.min_cell, columns, pooled.rows[0] > 0))
     grouping = find_grouping(schema, settings)
@@ -104,7 +106,7 @@ def describe(
         columns=(
             CohortColumn(),
             *(CohortColumn(outcome=each) for each in layout.outcomes),
-            *(CohortColumn(site=each) for each in numbers),
+            *(CohortColumn(site=each) for each in compress(numbers, has_column)),
         ),
         rows=tuple(_list_rows(layout, columns, pooled, quartiles)),
         min_cell=settings.min_cell,
@@ -228,7 +230,8 @@ def _plan_sites(layout: Layout, rule: CellRule, pooled: _Pooled, sums: Answers, 
     """Decide which cells each site withholds besides its small counts, so that no difference reveals another site's."""
     numbers = sorted(sums.by_site)
     flags = np.stack([sums.by_site[each]["flags"] for each in numbers])
-    closed, has_rows = np.isnan(flags[:, -1]), (flags[:, layout.parts[0]] != 0).any(axis=1)
+    closed = np.isnan(flags[:, -1]) | (flags[:, -1] == NO_COLUMN)
+    has_rows = (flags[:, layout.parts[0]] != 0).any(axis=1)
     is_closed = bool(rule.is_small(pooled.totals[0, 1]))
     if closed.any():
         if (partners := has_rows & ~closed).any():  # the one that withholds most anyway

@@ -18,6 +18,9 @@ from quorate.statistics.disclosure.answers.cohort_rows import (
 )
 from quorate.statistics.disclosure.answers.gate import GatedStatistic
 
+NO_COLUMN = -1.0
+"""The last flag of a site that keeps its results."""
+
 
 @dataclass(frozen=True)
 class CohortSums(GatedStatistic[CohortRows]):
@@ -81,9 +84,10 @@ class CohortSums(GatedStatistic[CohortRows]):
         if own.bucket_size is not None and layout.numeric:
             summed["buckets"][:] = own.bucket_size
         flags = np.concatenate([np.where(own.hidden, np.nan, own.people > 0), own.mean_flags])
-        return Contribution(
-            summed, {"flags": np.append(flags, np.nan if own.is_closed else 1.0)}, records.count_people()
-        )
+        of_column = np.nan if own.is_closed else 1.0
+        if own.is_left_out:
+            of_column = NO_COLUMN
+        return Contribution(summed, {"flags": np.append(flags, of_column)}, records.count_people())
 
 
 @dataclass(frozen=True)

@@ -57,6 +57,10 @@ def recipe_problem(hello: Hello, fingerprints: Mapping[str, float]) -> str | Non
         hint = ""
         if "task.preprocessing" in differ:
             hint += '; a run on images that began with version 0.3 needs preprocessing = "0.3" in a client\'s [task]'
+        if "privacy.secure_aggregation" in differ and "privacy.secure_aggregation" not in ours:
+            hint += "; the run has no masks, to which a client agrees by `secure_aggregation = false` in [privacy]"
+        elif "privacy.results_by_client" in differ and "privacy.results_by_client" not in ours:
+            hint += "; the run records losses, to which a client agrees by `results_by_client = true` in [privacy]"
         if "task.weights" in differ:
             hint += "; write `weights` as the server's recipe does: a client needs no such file"
         return f"its recipe differs from the server's in {', '.join(f'`{key}`' for key in differ)}{hint}"[:1000]

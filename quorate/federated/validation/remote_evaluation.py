@@ -1,6 +1,6 @@
 """Baseline comparison in a real federation: after training, clients evaluate the model on their own data.
 
-The data stays on the clients, and only the metrics are sent to the server.
+The data stay on the clients, and at most the metrics are sent to the server.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from quorate.federated.validation.comparison import (
 
 _NAMES = ("loss", "accuracy")
 WITHHELD = "withheld"
-"""Key in a reply's `numbers` by which a client reports that its rules forbid sending its metric."""
+"""Key in a reply's `numbers` by which a client reports that it does not send its metric."""
 POOLED = "pooled data: not available in a real federation; simulate the recipe to compare"
 
 
 async def compare(
     server: Server, clients: Client, parameters: Tensor, settings: ComparisonSettings, where: Path
-) -> dict[str, Any]:
+) -> dict[str, Any] | None:
     """Compare a real federation with the local training of its clients.
 
     Args:
@@ -45,7 +45,8 @@ async def compare(
         where: the run's folder, which holds the log of the rounds.
 
     Returns:
-        The `comparison` of `run.json`; see `summary`. Each client's values are in `clients.json`.
+        The `comparison` of `run.json`; see `summary`. Each client's values are in `clients.json`. None if the clients
+        keep their results, which are then in their own logs only.
     """
     rounds, counts = participation_counts(where, server.size)
     found, excluded = ClientMeasurements(), _never_accepted_clients(where)
@@ -61,6 +62,8 @@ async def compare(
         request = Request(rounds, {}, {"times": float(found.times), "rounds": float(rounds)}, "alone")
         selected = [client for client in sample if client not in excluded]
         found.alone = await _collect_metrics(server, request, selected, settings.patience, found.notes, evaluator.rises)
+    if clients.keeps_results:
+        return None
     if excluded:
         found.notes.append(
             f"without clients whose replies were never accepted: {', '.join(map(str, sorted(excluded)))}"

@@ -32,6 +32,7 @@ from quorate.engines.grpc.protocol import (
     differing_keys,
 )
 from quorate.federated.round_settings import least_samples
+from quorate.runs.federation.own_results import keep_differences
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
@@ -77,6 +78,8 @@ def fingerprints(recipe: Recipe) -> dict[str, float]:
     computed = {"training": recipe.gradients, "buffers": recipe.buffers, "privacy": recipe.privacy}
     for name, settings in (computed | {"early_stopping": recipe.early_stopping}).items():
         tables[name] = settings.model_dump(mode="json", exclude_defaults=True, exclude={"ledger", "patience", "mode"})
+    if not (recipe.privacy._keeps_results and recipe.privacy.noise_multiplier):  # which takes the loss out of replies
+        tables["privacy"].pop("results_by_client", None)
     if recipe.self_check.plain:
         tables["self_check"] = {"plain": sorted(recipe.self_check.plain)}
     whole = {"seed": recipe.seed, "workers": recipe.workers}
@@ -200,7 +203,10 @@ def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict
         own = own.model_copy(update={"columns": tuple(each for each in own.columns if each.name != "y")})
     if own is None:
         return NOT_COMPARED
-    return {COMPARES: 1.0}, partial(differences, own, tells_counts=not recipe.privacy._hides_data)
+    compare: Compare = partial(differences, own, tells_counts=not recipe.privacy._hides_data)
+    if recipe.privacy._keeps_results:
+        compare = keep_differences(compare, most=1)
+    return {COMPARES: 1.0}, compare
 
 
 def _read_task_code(folder: Path) -> list[tuple[str, str]]:

@@ -54,8 +54,9 @@ from quorate.runs.federation.handshake import (
     require_federated,
 )
 from quorate.runs.federation.home import private_home
+from quorate.runs.federation.own_results import keep_metric
 from quorate.runs.federation.repeated_rounds import with_last_round
-from quorate.runs.federation.run_rules import follow_run_rules
+from quorate.runs.federation.run_rules import follow_run_rules, with_original_privacy
 from quorate.runs.federation.server_weights import identify_evaluated_weights, receive_weights
 from quorate.runs.federation.study_rows import require_same_rows
 from quorate.runs.initial_parameters import InitialParameters
@@ -194,6 +195,7 @@ async def run_client(
 
     async def take_part(recipe: Recipe) -> dict[str, float | None]:
         """Load and check the task, and take part in the run."""
+        recipe = with_original_privacy(recipe, home)
         if part is None:
             training, number = load_federated_training(recipe.at_one_site(), data), 0
             training.task.train.require_all()
@@ -302,9 +304,9 @@ async def run_with_task(
             if is_query(request.kind) and not is_score(request.kind):
                 site = clients.build_site(identity.number, shard, memory)
                 require_same_rows(folders[-1], site, not clients.trains or bool(recipe.study.describe))
-            done = gate.release_reply(ClientTask(identity.number, memory, request, shard), charged)
+            next_memory, reply = gate.release_reply(ClientTask(identity.number, memory, request, shard), charged)
             if request.kind == VERDICTS:
-                count = done[1].numbers[VERDICTS]
+                count = reply.numbers[VERDICTS]
                 log(f"round {request.round + 1}: as the key holder, this client has answered {count:.0f} checks so far")
             if saves_model and request.kind == "evaluate":
                 try:
@@ -314,7 +316,7 @@ async def run_with_task(
                     log(f"the trained model is in {where}; `quorate export` and `quorate predict` take this folder")
                 except (QuorateError, OSError) as error:
                     log(Problem(f"the trained model can't be saved: {error}"))
-            return done
+            return next_memory, keep_metric(reply, clients, log)
 
     if recipe.task_properties.reads_table or recipe.task_properties.reads_images:
         for note in training.task.notes:

@@ -34,6 +34,7 @@ from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
+from quorate.runs.federation.own_results import keep_differences
 from quorate.runs.federation.private_counts import count_noise_std, count_privacy_charges, describe_shared_columns
 from quorate.runs.federation.run_rules import EMPTY_QUESTION, ask_for_other_rules, read_columns
 from quorate.runs.federation.settled_features import require_requested_columns
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from quorate.tasks.columns.encoding import Feature
     from quorate.tasks.columns.kinds import Column
     from quorate.tasks.columns.shared import SharedColumn
+    from quorate.tasks.data.description import Difference
 
 Log = Callable[[str], None]
 _COUNTS = "quorate.tasks.columns.counting:row_counts"
@@ -199,8 +201,9 @@ async def agree_as_server(
         """Return the standard deviation of the noise in the summed counts of these columns."""
         return count_noise_std(recipe, len(columns)) * math.sqrt(wanted)
 
-    # A study has its own checks, which are the same in a simulation.
-    compares = recipe.federation.compare_data and recipe.plan(recipe.workers).trains
+    # A study has its own checks, for which the server needs a description of each site.
+    has_own_checks = not (recipe.plan(recipe.workers).trains or recipe.privacy._keeps_results)
+    compares = recipe.federation.compare_data and not has_own_checks
     known = False
     while True:
         async with sites.listening(address) as port:
@@ -492,6 +495,13 @@ async def agree_as_client(
     own = tuple(each.model_dump(mode="json", exclude_defaults=True) for each in shared)
     question, site = Question(own=own), recipe.tables["task"].get("site", "site.toml")
     counted, left_out = None, ""
+
+    def find_deviations(summed: Mapping[str, Any]) -> list[Difference]:
+        return deviations(columns, summed, site, summed["mixed"])
+
+    compare: Callable[[Mapping[str, Any]], list[Difference]] = find_deviations
+    if recipe.privacy._keeps_results:  # the server asks again whenever a client returns with corrected data
+        compare = keep_differences(find_deviations, most=recipe.workers)
     while True:
         answer = await ask_until_answered(question)
         if answer.state == "settled":
@@ -527,8 +537,7 @@ async def agree_as_client(
         if answer.state == "refused":
             raise DataError(f"this client's data don't fit those of the others: {answer.why}")
         if answer.state == "wait" and answer.task and answer.task["comparison"] != question.comparison:
-            given = answer.task if recipe.federation.compare_data else None
-            differ = [] if given is None else deviations(columns, given, site, given["mixed"])
+            differ = compare(answer.task) if recipe.federation.compare_data else []
             question = question.with_comparison(answer.task["comparison"], comparison_reply(differ))
             await _report_withdrawal(identity, question, recipe)
             report_differences(differ, "the others'", log)

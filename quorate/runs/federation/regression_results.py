@@ -35,6 +35,10 @@ if TYPE_CHECKING:
 
 COEFFICIENTS = "coefficients.csv"
 _COLUMNS = ("term", "estimate", "std_error", "lower", "upper", "p_value", "variable", "category", "reference", "note")
+_CHECKED_AT_SITES = (
+    "There are no results by site, and the server has not checked the sites' units and codes; what a site has found"
+    " itself is in its own log. For both, write `results_by_client = true` in [privacy]."
+)
 _RELATIVE_TO_MEDIANS = (
     "Predicted hazards are relative to the median of each numeric predictor: relative to 0, they overflow."
 )
@@ -115,6 +119,8 @@ def _word_checks(recipe: Recipe, found: FittedStudy, sites: Mapping[int, str]) -
     """Return the warnings and the notes of the data checks."""
     if not recipe.federation.compare_data:
         return [], [NOT_CHECKED]
+    if recipe.privacy._keeps_results:
+        return [], [_CHECKED_AT_SITES]
     if found.details is None or found.details.findings is None:
         return [NOT_CHECKED], []
     return word_findings(found.details.findings, sites, found.fit.model.problem.design.schema)

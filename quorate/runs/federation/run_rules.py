@@ -95,6 +95,20 @@ async def ask_for_other_rules(
     return None if rules == recipe.rules else rules
 
 
+def with_original_privacy(recipe: Recipe, home: Path) -> Recipe:
+    """Return the recipe without its private defaults if the client continues an unmasked run of version 0.9 or earlier.
+
+    The server's word is not enough, or any server could ask for unmasked updates. The client's own folder must hold an
+    unfinished run in which it has sent such updates.
+    """
+    if recipe._written_privacy is None or not recipe.rules.before_0_10:
+        return recipe
+    for folder in (each.parent for each in home.glob("*/said.jsonl")):
+        if not (folder / "end.json").exists() and not (folder / "secrets").exists():
+            return replace(recipe, privacy=recipe._written_privacy)
+    return recipe
+
+
 async def follow_run_rules[T](
     take_part: Callable[[Recipe], Awaitable[T]],
     recipe: Recipe,

@@ -424,6 +424,7 @@ async def _serve(
                         done, seconds = records.record.steps, recipe.comparison.patience
                         await server.run(lambda node: send_model(node, parameters, done, seconds))
                         store.discard_replies()
+                    compared = None
                     if recipe.compares_clients:
                         run.log(COMPARING)
                         compared = await server.run(
@@ -435,7 +436,7 @@ async def _serve(
                             lambda node: conduct_study(node, recipe, clients, parameters, where, names)
                         )
                         record_study(where, study)
-                    if recipe.compares_clients:
+                    if compared is not None:
                         rounds.compare(align_comparison(compared, clients, where))
                     store.erase_notes(ANSWERS)
                     release_freed_memory()  # the buffers of the rounds, before the diagnosis reads the initial model

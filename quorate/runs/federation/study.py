@@ -109,7 +109,7 @@ async def conduct_study(
             validation = None
         if validation is not None and _lacks_own_rows(recipe, clients, where):
             validation = validation.model_copy(update={"by_site": {}, "warnings": (*validation.warnings, _COMMON_ROWS)})
-        elif validation is not None and recipe.comparison.local_only:
+        elif validation is not None and recipe.comparison.local_only and not clients.keeps_results:
             gains = compare_with_own_models(schema, parameters, validation)
             validation = await attempt("the comparison with the sites' own models", gains) or validation
             sample = sample_clients(

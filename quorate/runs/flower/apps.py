@@ -55,6 +55,7 @@ from quorate.runs.federation.handshake import (
     request_limits,
     require_federated,
 )
+from quorate.runs.federation.own_results import keep_metric
 from quorate.runs.federation.rounds import open_round_records
 from quorate.runs.finishing import FINISHING
 from quorate.runs.open_run import OpenRun
@@ -184,7 +185,8 @@ def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient
     def handle(memory: Tree, request: Request) -> tuple[Tree, InMemoryReply]:
         """Run a request under the client's own privacy budget, and return its new state and the reply."""
         with with_own_budget(exchange, recipe, number, home / f"client-{number}") as charged:
-            return replace(clients, uplink=charged)(ClientTask(number, memory, request, shard))
+            next_memory, reply = replace(clients, uplink=charged)(ClientTask(number, memory, request, shard))
+        return next_memory, keep_metric(reply, clients, log_to_stderr)
 
     facts = {"samples": float(clients.samples(number, shard)), **base_model_fingerprints(training.base_model)}
     facts |= fingerprints(recipe) | _identify_untrained_weights(training)
@@ -285,8 +287,8 @@ def _serve(run: OpenRun, grid: Any, poll: float) -> dict[str, Any]:
             rounds._record_last_score(server)
             traffic = trace.summary()
             if recipe.comparison.clients:
-                rounds.compare(
-                    server.run(lambda server: compare(server, clients, parameters, recipe.comparison, where))
-                )
+                compared = server.run(lambda server: compare(server, clients, parameters, recipe.comparison, where))
+                if compared is not None:
+                    rounds.compare(compared)
                 store.discard_replies()
             return records.result(traffic)

@@ -13,6 +13,7 @@ from quorate.core.errors import RunError
 from quorate.core.extras import NAME, find_source
 from quorate.core.files import write_atomically
 from quorate.runs.federation.handshake import require_federated
+from quorate.runs.recipe.private_defaults import with_private_defaults
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.validation import refuse_study
 
@@ -54,6 +55,7 @@ def write_app(where: Path, recipe: Recipe, out: Path) -> None:
             raise RunError(
                 f"the recipe names `{path}`, which is not a file below `{recipe.folder}`", "put it beside the recipe"
             )
+    recipe = with_private_defaults(recipe)
     app = where / APP
     app.mkdir(parents=True, exist_ok=True)
     for path in own:

@@ -153,6 +153,8 @@ class Recipe:
     run_rules: ReleaseRules | None = field(default=None, compare=False)
     _received_weights: Path | None = field(default=None, compare=False)
     """At a client, the server's file that takes the place of `weights` in [task]."""
+    _written_privacy: PrivacySettings | None = field(default=None, compare=False)
+    """[privacy] before the defaults of a real federation were added; None if they weren't."""
 
     @property
     def rules(self) -> ReleaseRules:
@@ -596,7 +598,8 @@ class Recipe:
                 continue
             if key == "adversary" and "attack" not in self.tables:
                 continue
-            if key in _OPTIONAL and getattr(self, _FIELDS.get(key, key)) == SETTINGS[key]():
+            is_stated = key == "privacy" and self.privacy._decides_masks and not old_names
+            if key in _OPTIONAL and getattr(self, _FIELDS.get(key, key)) == SETTINGS[key]() and not is_stated:
                 continue
             table = getattr(self, _FIELDS.get(key, key)).model_dump(mode="json", exclude_none=True)
             if old_names:
@@ -611,6 +614,8 @@ class Recipe:
             return tomli_w.dumps(without_none(whole))
         if "evaluate" not in self.record.model_fields_set:  # the default depends on the data
             del whole["record"]["evaluate"]
+        if "privacy" in whole and not self.privacy._decides_masks:  # the default depends on where the recipe runs
+            del whole["privacy"]["secure_aggregation"]
         return _format_recipe(without_none(whole))
 
 

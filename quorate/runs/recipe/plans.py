@@ -27,7 +27,7 @@ _FREE_KEYS = {
     "task": ("threshold", "features"),  # a server settles `features` anyway; sites compare what follows from them
     "program": ("family", "reference", "ridge", "ties", "max_rounds", "robust", "cohort", "gathering", "patience"),
     "study": ("units",),
-    "privacy": ("secure_aggregation", "min_clients", "members"),
+    "privacy": ("secure_aggregation", "results_by_client", "min_clients", "members"),
 }
 _CHECKED_KEYS = {
     "task": (

@@ -46,11 +46,11 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
             found["server"] += "; whether an auditor confirms an update"
             found["a client's auditor"] = "that client's data and updates, and the global model"
             found["an auditor with the server"] = _WITH_NEIGHBORS if privacy.protocol.per_round else _WITH_AUDITOR
-        if recipe.compares_clients:
+        if sends_measures(recipe):
             found["server"] += MEASURES
     else:
         update = _NOISY_UPDATE if noise == "local" else _OF_DP_SGD if recipe.privacy.example_noise_multiplier else None
-        measures = MEASURES if update is not None and recipe.compares_clients else ""
+        measures = MEASURES if update is not None and sends_measures(recipe) else ""
         found = {"server, and its operators": (update or _UPDATE) + measures}
     if noise is not None:
         model = "the global model, with noise: epsilon limits what it says about a client"
@@ -58,6 +58,11 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
         server = next(who for who in found if who.startswith("server"))
         found[server] += f"; for the statistics: {_describe_statistics_disclosure(recipe, clients)['server']}"
     return found | {"other clients": model, "network": _TRAFFIC}
+
+
+def sends_measures(recipe: Recipe) -> bool:
+    """Return whether each client tells the server how well the trained model fits its data."""
+    return recipe.compares_clients and not recipe.privacy._keeps_results
 
 
 def _has_statistics(recipe: Recipe) -> bool:
@@ -68,11 +73,12 @@ def _has_statistics(recipe: Recipe) -> bool:
 
 def _describe_statistics_disclosure(recipe: Recipe, clients: int) -> dict[str, str]:
     """Describe what the server learns from a study's statistics, alone and in collusion with sites."""
+    of_site = "" if recipe.privacy._keeps_results else f", and {_OF_SITE}"
     if not recipe.privacy.secure_aggregation:
-        return {"server": f"each site's own sums over its rows, without noise, and {_OF_SITE}"}
+        return {"server": f"each site's own sums over its rows, without noise{of_site}"}
     from quorate.privacy.secure_aggregation.common.complete_sums import NEIGHBORS  # needs `cryptography`
 
-    server = f"sums over the rows of all sites, by pairwise masks and without noise, and {_OF_SITE}"
+    server = f"sums over the rows of all sites, by pairwise masks and without noise{of_site}"
     if recipe.program.keywords.get("site_effects") or recipe.study.leave_one_site_out:
         server += "; with `site_effects` or `leave_one_site_out`, it can derive a site's own sums"
     helpers = "all other sites" if clients <= NEIGHBORS + 1 else f"a site's {NEIGHBORS} neighbours"

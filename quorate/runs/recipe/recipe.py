@@ -302,6 +302,21 @@ def check(recipe: Recipe) -> None:
         builders.require_collective_communication(recipe.exchange, recipe.tables["program"]["name"])
     if recipe.study != StudySettings():
         registry.load_component(builders.TABLES, "check_study")(recipe)
+    if recipe.privacy._keeps_results:
+        _refuse_results_by_client(recipe)
+
+
+def _refuse_results_by_client(recipe: Recipe) -> None:
+    """Refuse the settings from whose sums the server can derive a single site's."""
+    separating = {
+        "`site_effects` in [program]": recipe.tables["program"].get("site_effects"),
+        "`leave_one_site_out` in [study]": recipe.study.leave_one_site_out,
+    }
+    for setting in filter(separating.get, separating):
+        raise RecipeError(
+            f"{setting} gives the server results about single sites, which stay at the sites in this federation",
+            f"write `results_by_client = true` in [privacy], or leave out {setting}",
+        )
 
 
 def _try_components(recipe: Recipe) -> None:

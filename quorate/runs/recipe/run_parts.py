@@ -262,7 +262,7 @@ def _describe_federation(run: RunOutline) -> list[RunPart]:
         parts=_describe_protected_updates(run.privacy),
     )
     private_data = RunPart(
-        reads=_keys("privacy", "secure_aggregation"),
+        reads=_keys("privacy", "secure_aggregation", "results_by_client"),
         exists=plan.federated and not plan.replicated_data,
         why_not="it is no federation whose clients have data of their own",
         consequence=Consequence.INVALID,
@@ -296,6 +296,7 @@ def _describe_protected_sums(privacy: PrivacySettings) -> list[RunPart]:
             reads=_keys("privacy", "min_clients", "members"),
             exists=bool(privacy.secure_aggregation),
             why_not="`secure_aggregation` is off",
+            instead="secure_aggregation = true in [privacy]",
         ),
         RunPart(reads=["privacy.delta"], exists=has_noise, why_not="no noise is added"),
         RunPart(
@@ -318,6 +319,7 @@ def _describe_protected_updates(privacy: PrivacySettings) -> list[RunPart]:
             reads=_keys("privacy", "auditors", "bits"),
             exists=bool(privacy.secure_aggregation),
             why_not="`secure_aggregation` is off",
+            instead="secure_aggregation = true in [privacy]",
             parts=[fixed_range],
         ),
         RunPart(reads=["privacy.noise"], exists=privacy.noise_multiplier > 0, why_not="`noise_multiplier` is 0"),

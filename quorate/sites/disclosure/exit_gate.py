@@ -370,7 +370,9 @@ class SiteGate(ExitGate):
         is_masked, read = MASKED in reply.messages, list[str]()
         read += ["the sum of all sites"] if is_masked else []
         read += ["this site's own sums"] if CLEAR in reply.messages else []
-        read += ["figures about this site alone"] if OWN in reply.messages else []
+        if OWN in reply.messages:
+            keeps_results = self._recipe.privacy._keeps_results
+            read.append("this site's limits and flags" if keeps_results else "figures about this site alone")
         derived = f"; {DERIVABLE}" if is_masked and statistic.separates_sites else ""
         content = f"{statistic.description} (the server reads {' and '.join(read) or 'nothing'}{derived})"
         people = self._bound().count_people(contribution.people)

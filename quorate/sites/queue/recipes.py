@@ -14,6 +14,7 @@ from quorate.runs.federation.common_task import is_settled, make_counting_recipe
 from quorate.runs.federation.handshake import require_federated
 from quorate.runs.model.continuing import inherit_settings
 from quorate.runs.recipe import recipe as recipes
+from quorate.runs.recipe.private_defaults import with_private_defaults
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.queue.entries import _pin_task_weights, read_recipe
 
@@ -50,6 +51,7 @@ def load_queued_recipe(path: Path, name: str, clients: int) -> Recipe:
     if (held := _limit_key_holders(recipe, min_clients_to_start(path, recipe))) is not None:
         whole["privacy"] = {**whole["privacy"], "secure_aggregation": held}
         recipe = recipes.resolve(whole, name, folder)
+    recipe = with_private_defaults(recipe, min_clients_to_start(path, recipe))
     recipe = inherit_settings(recipe)  # so that sites see the encoding before they approve
     recipe._require_stored_encoding()
     if not is_settled(recipe):

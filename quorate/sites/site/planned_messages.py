@@ -126,18 +126,22 @@ def _list_contents(recipe: Recipe, rules: Rules) -> Iterator[str]:
         yield "names of columns and of frequent categories, and a histogram of each column"
     if trains:
         yield "an update of the model in each round"
-        if not rules.limits_epsilon or (rules.trust_server_noise and server_adds_noise(recipe.privacy)):
+        allows_loss = not rules.limits_epsilon or (rules.trust_server_noise and server_adds_noise(recipe.privacy))
+        if allows_loss and not (recipe.privacy._keeps_results and recipe.privacy.noise_multiplier):
             yield "the training loss"
     if recipe.privacy.auditors:
         yield "each update for an auditor, who can read it"
     if rules.limits_epsilon:  # the exit gate withholds all that has no noise
         return
+    by_site = not recipe.privacy._keeps_results
+    describes_data = recipe.federation.compare_data and by_site
     if recipe._evaluates_model:
-        if recipe.federation.compare_data:
+        if describes_data:
             yield "which columns differ from the server's"
-        yield "measures of the model's quality, pooled and for this site, with histograms of its predictions"
+        scope = "pooled and for this site" if by_site else "pooled"
+        yield f"measures of the model's quality, {scope}, with histograms of its predictions"
         return
-    if recipe.federation.compare_data:
+    if describes_data:
         yield "which columns differ from those of others" if trains else "a coarse description of each column used"
     if not trains:
         yield "the regression's sums over the rows, in each iteration"
@@ -145,6 +149,6 @@ def _list_contents(recipe: Recipe, rules: Rules) -> Iterator[str]:
     if recipe.study.folds or recipe.study.leave_one_site_out:
         yield "the same for each further model of the validation"
     if recipe.study.describe or (recipe.study.describe is None and not trains):
-        yield "a table of the cohort by outcome and site"
+        yield "a table of the cohort by outcome and site" if by_site else "a table of the cohort by outcome"
         if recipe.tables["task"].get("time"):
             yield "counts for survival curves"

@@ -100,6 +100,8 @@ def publish(
         if metric_reports.lacks_approval(own):
             by_site[site] = Performance(note=_UNAPPROVED)
             continue
+        if metric_reports.keeps_results(own):
+            continue
         report = metric_reports.decode_report(own)
         covered = [tier for tier, chosen in zip(TIERS, covers, strict=True) if site in chosen]
         own_limits = metric_reports.find_strictest_limits(own)

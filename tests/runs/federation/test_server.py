@@ -40,6 +40,7 @@ def finished(process):
 @pytest.mark.processes
 def test_clients_are_revoked_and_a_run_is_stopped_and_resumed_while_others_stay_connected(federation, tmp_path):
     recipe, run = write_recipe(tmp_path, 100_000), tmp_path / "run"
+    recipe.write_text(recipe.read_text() + "[privacy]\nsecure_aggregation = false\n")  # a round has two clients
     operator = ClientIdentity.load(federation / "operator.json", "operator")
 
     def status():

@@ -12,6 +12,7 @@ import csv
 import functools
 import os
 import shutil
+import tomllib
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import NamedTuple
@@ -21,6 +22,7 @@ import tomli_w
 from safetensors.torch import save_file
 
 from quorate.core.errors import QuorateError
+from quorate.core.files import _format_recipe
 from quorate.federated.client import make_client
 from quorate.federated.round_log import RoundLog
 from quorate.federated.statistics.attempts import Attempts
@@ -50,6 +52,16 @@ FILE = "table.csv"
 _LAST_TURNS = 10  # of the event loop, in which the others go on after one party has ended
 
 
+def without_private_defaults(text):
+    """Return a recipe that has masks only if it asks for them, and that asks for results by site, which rules limit."""
+    whole = tomllib.loads(text)
+    privacy = whole.setdefault("privacy", {})
+    privacy.setdefault("secure_aggregation", False)
+    if any(privacy.values()):
+        privacy.setdefault("results_by_client", True)
+    return _format_recipe(whole)
+
+
 class Outcome(NamedTuple):
     """How a study has ended.
 
@@ -76,6 +88,7 @@ class Federation:
         tables: Each site's table: the text of a CSV file, or a list of dictionaries in which None is a missing value.
         site_file: The text of each site's `site.toml`.
         real_masks: Whether to compute the masks of secure aggregation, which change no sum.
+        private_defaults: Whether recipes get masks and keep results at the sites unless they say otherwise.
         rules: The rules that differ from the defaults.
 
     Attributes:
@@ -83,7 +96,8 @@ class Federation:
         rules: The rules of each site, which may be replaced.
     """
 
-    def __init__(self, folder, tables, *, site_file="", real_masks=False, **rules):
+    def __init__(self, folder, tables, *, site_file="", real_masks=False, private_defaults=False, **rules):
+        self._has_private_defaults = private_defaults
         self._folder = folder
         self._real_masks = real_masks
         self._studies = 0
@@ -107,7 +121,7 @@ class Federation:
         id = f"{self._studies:016x}"
         path = self._folder / "server" / f"study-{self._studies}.toml"
         path.parent.mkdir(exist_ok=True)
-        path.write_text(text)
+        path.write_text(text if self._has_private_defaults else without_private_defaults(text))
         where = path.with_suffix("")
         transcript = Transcript()
         network = Network(transcript)

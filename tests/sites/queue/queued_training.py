@@ -15,6 +15,8 @@ quorum = 2
 [optimizer]
 name = "sgd"
 lr = 0.1
+[privacy]
+secure_aggregation = false
 [comparison]
 clients = 0
 [federation]

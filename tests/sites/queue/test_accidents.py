@@ -27,6 +27,7 @@ from tests.sites.queue.queued_training import RECIPE, when
 pytestmark = pytest.mark.integration
 
 STUDY = '[task]\nname = "table"\nfile = "a.csv"\ntarget = "y"\n[program]\nname = "regression"\n'
+STUDY += "[privacy]\nsecure_aggregation = false\n"
 
 
 class Stage:

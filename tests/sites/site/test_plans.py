@@ -8,7 +8,7 @@ import statsmodels.formula.api as smf
 from quorate.sites.home.site import Training
 from quorate.sites.queue.recipes import load_queued_recipe
 from quorate.sites.site import work
-from tests.sites.disclosure.federation import FILE, Federation, format_recipe, write_table
+from tests.sites.disclosure.federation import FILE, Federation, format_recipe, without_private_defaults, write_table
 
 PLAN = {
     "name": "trial: part 1",
@@ -51,7 +51,7 @@ def offer(federation, text, site=0):
     place = federation.places[site]
     id = f"f{len(place.site.trainings()):015x}"
     path = place.site.recipe(id)
-    path.write_text(text)
+    path.write_text(without_private_defaults(text))
     path.write_text(load_queued_recipe(path, id, len(federation.places)).to_toml())
     place.site.save(Training(id=id, name=f"study-{id}"))
     return decide_again(federation, id, site)

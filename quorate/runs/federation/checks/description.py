@@ -13,6 +13,7 @@ from quorate.runs.federation.checks.noise_in_model import effects_of_noise
 from quorate.runs.federation.checks.privacy_scope import collect_privacy_warnings, describe_scope
 from quorate.runs.federation.encryption_library import describe_fallback
 from quorate.runs.recipe.labels import READERS
+from quorate.runs.recipe.private_defaults import predict_private_defaults
 from quorate.runs.recipe.readers import readers
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.secret_randomness import REPEATABLE
@@ -40,7 +41,8 @@ def collect_warnings(recipe: Recipe, training: Training) -> list[tuple[str, str]
     ]
     if recipe.privacy.example_noise_multiplier:
         lines.append(("epsilon of an example", describe_example_epsilon(recipe, training)))
-    lines += describe_scope(recipe, training) + describe_proofs(recipe, training)
+    real, _ = predict_private_defaults(recipe)
+    lines += describe_scope(real, training) + describe_proofs(recipe, training)
     if late := describe_late_clients(recipe, training):
         lines.append(("warning", late))
     return lines

@@ -13,6 +13,7 @@ from quorate.federated.round_settings import FED_AVG
 from quorate.privacy.secure_aggregation import MAX_WEIGHT
 from quorate.runs.federation.checks.encrypted_proofs import check_task
 from quorate.runs.federation.checks.expected_privacy import LARGEST_DELTA, REASONABLE, strength, updates_per_round
+from quorate.runs.recipe.readers import sends_measures
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.data.repeats import find_identical
 from quorate.training.training import Training
@@ -53,8 +54,8 @@ def describe_scope(recipe: Recipe, training: Training) -> list[tuple[str, str]]:
         return []
     uncovered = ["numbers of samples", "times and errors of clients", _DERIVED]
     if not settings.example_noise_multiplier and settings.noise in ("central", "tree"):
-        uncovered.insert(0, "losses and norms of updates")
-    if recipe.compares_clients:
+        uncovered.insert(0, "norms of updates" if settings._keeps_results else "losses and norms of updates")
+    if sends_measures(recipe):
         uncovered.append("the clients' evaluations (`clients = 0` in [comparison] leaves them out)")
     return [*lines, ("not covered", ", ".join(uncovered))]
 

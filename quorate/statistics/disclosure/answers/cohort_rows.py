@@ -56,6 +56,7 @@ class CohortRows(NamedTuple):
         mean_flags: `CellRule.flag_mean` of each numeric variable.
         is_closed: Whether the whole column is withheld.
         bucket_size: The count to report for every bucket; None: the true ones, which may be one person's.
+        is_left_out: Whether the site keeps its results, so that the table has no column for it.
     """
 
     records: Records
@@ -65,6 +66,7 @@ class CohortRows(NamedTuple):
     mean_flags: Floats
     is_closed: bool
     bucket_size: int | None
+    is_left_out: bool = False
 
 
 @dataclass(frozen=True)
@@ -94,7 +96,11 @@ class CohortView:
             if not is_closed and not 0 < len(np.unique(records.person[is_present])) < least:
                 flags[place] = _flag_mean(values[is_present], get_people(records)[is_present], rule, limits.has_rules)
         bucket_size = limits.min_cell if limits.has_rules else None
-        return CohortRows(records, rows, people, hidden, flags, is_closed, bucket_size)
+        own = CohortRows(records, rows, people, hidden, flags, is_closed, bucket_size)
+        if not limits.keeps_results:
+            return own
+        flags = np.where(flags == _EXTREME, _EXTREME, np.nan)  # the pooled mean would reveal such a value
+        return own._replace(hidden=np.ones_like(hidden), mean_flags=flags, is_closed=True, is_left_out=True)
 
     def count_support(self, site: Site, data: CohortRows) -> Support:
         return Support(sums_by_term=True)

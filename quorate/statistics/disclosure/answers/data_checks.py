@@ -92,7 +92,7 @@ class ProfilesView:
         if site._read_facts is None or not profiler.has_enough(get_people(records)):
             return own
         facts = site._read_facts()
-        if not facts.is_compared:
+        if not facts.is_compared or site.disclosure.keeps_results:
             return own
         units = ByName(next(iter(facts.units.values()), {}))
         columns = zip(list_checked(self.schema), self._list_values(records, facts), strict=True)

@@ -134,7 +134,8 @@ def find_enclosing_cuts(cuts: Integers, slots: Integers) -> tuple[Integers, Inte
 
 
 def _shows_own_sums(site: Site, rows: ModelRows) -> bool:
-    return site.disclosure.min_sites == 1 and rows.people >= site.disclosure.min_people
+    limits = site.disclosure
+    return limits.min_sites == 1 and rows.people >= limits.min_people and not limits.keeps_results
 
 
 def _find_follow_up(records: Records, events: Floats, search: GridSearch, size: int) -> tuple[int, int]:

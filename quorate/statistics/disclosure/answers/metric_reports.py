@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 _TRUE_ROWS = 0.5  # flags in the fraction of `min_people`
 _SEEN_ROWS = 0.25
+_KEEPS_RESULTS = 0.125
 _CONFUSION = ("true_positives", "false_negatives", "false_positives", "true_negatives")
 COUNTS = ("rows", "event_rows", "people", "events", "non_events", "correct", "wrong", *_CONFUSION)
 """The counts of a report. All but the first two count people."""
@@ -140,9 +141,18 @@ def withhold(counts: Mapping[str, float], measures: Mapping[str, Estimate | None
     return report.without((*MEASURES, *(ERRORS.revealing if counts.get("people") else ())))
 
 
+def _build_own_report(
+    counts: Mapping[str, float], measures: Mapping[str, Estimate | None], limits: Disclosure
+) -> Report:
+    """Return what a site shows of itself. If it keeps its results, that is at most the fact that it has no rows."""
+    if limits.keeps_results and counts["rows"]:
+        return Report({}, {})
+    return withhold(counts, measures, limits)
+
+
 def screen(counts: Mapping[str, float], limits: Disclosure) -> tuple[dict[str, Floats], Arrays]:
     """Return a site's parts of `SCREENING_SUMMED` and `SCREENING_OWN`, from which `choose_covers` decides."""
-    shown = withhold(counts, {}, limits).counts
+    shown = _build_own_report(counts, {}, limits).counts
     large = [name for tier in TIERS for name in tier.counts if counts.get(name, 0) >= find_limit(tier, limits)]
     summed = {
         "withheld_large": np.array([name in large and name not in shown for name in COUNTS], dtype=np.float64),
@@ -180,7 +190,7 @@ def encode_report(
     site: _Sender, rows: Rows, counts: Mapping[str, float], measures: Mapping[str, Estimate | None], covers: Floats
 ) -> tuple[dict[str, Floats], Arrays]:
     """Return a site's parts of `REPORT_SUMMED` and `REPORT_OWN`."""
-    report = withhold(counts, measures, site.disclosure)
+    report = _build_own_report(counts, measures, site.disclosure)
     for tier, chosen in zip(TIERS, covers, strict=True):
         if site.number in chosen:
             report = report.cover(tier)
@@ -219,7 +229,12 @@ def _lacks_true_rows(own: Arrays) -> bool:
 
 def has_seen_rows(own: Arrays) -> bool:
     """Return whether a site has found training rows among its test rows."""
-    return bool(own["limits"][1] % _TRUE_ROWS == _SEEN_ROWS)
+    return bool(own["limits"][1] % _TRUE_ROWS >= _SEEN_ROWS)
+
+
+def keeps_results(own: Arrays) -> bool:
+    """Return whether an answer is of a site that sends no report of its own."""
+    return bool(own["limits"][1] % _SEEN_ROWS == _KEEPS_RESULTS)
 
 
 def decode_report(own: Arrays) -> Report:
@@ -254,6 +269,7 @@ def _encode_limits(limits: Disclosure, is_seen: bool = False) -> Floats:
     """
     fraction = 1 / (1 + max(limits.min_sites, 1)) if limits.has_rules else 0.0
     flags = _TRUE_ROWS * (limits.has_rules and not needs_approval(limits)) + _SEEN_ROWS * is_seen
+    flags += _KEEPS_RESULTS * limits.keeps_results
     return np.array([limits.min_cell + fraction, limits.min_people + flags], dtype=np.float64)
 
 

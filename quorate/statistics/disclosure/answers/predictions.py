@@ -70,7 +70,8 @@ class ComparisonView(PredictionsView):
         outcome = self.source.outcome
         federated, own = self._predict(site, arguments, self.source.predictor, self.baseline)
         difference = None
-        if metric_reports.allows_measures(metric_reports.count_people(own, outcome), site.disclosure):
+        is_large = metric_reports.allows_measures(metric_reports.count_people(own, outcome), site.disclosure)
+        if is_large and not site.disclosure.keeps_results:
             difference = self.compare(federated, own, outcome)
         numbers = metric_reports.encode_estimate(difference)
         if outcome == "binary":  # the exact fraction would reveal the number of events, which the site may withhold
