@@ -9,6 +9,7 @@ from decimal import Decimal
 from fractions import Fraction
 from itertools import compress
 from math import isfinite, sqrt
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -112,7 +113,7 @@ def _run_stages(request: Request, own: OwnColumns, people: Sequence[int], catego
     unlisted = {
         name: set(filter(None, own.categories[name])) for name, each in request.categorical.items() if each is None
     }
-    parts = [
+    parts: list[list[Any]] = [
         [own.rows, categories],
         [np.count_nonzero(np.bincount(owners[~np.isnan(each)])) for each in own.numbers.values()],
         [are_codes(each) for each in unlisted.values()],
