@@ -175,7 +175,7 @@ class _Calibration:
         return float((positives - expected).abs().sum() / rows.sum()), torch.cat([rows, positives, expected]).tolist()
 
 
-_KINDS: Mapping[str, _Kind] = {
+KINDS: Mapping[str, _Kind] = {
     "auc": _Auc(),
     "c_index": _CIndex(),
     "confusion": _Confusion(),
@@ -198,13 +198,13 @@ class Rows(NamedTuple):
 
 def find_last_stage(forms: Sequence[Form]) -> int:
     """Return the number of the stage that gives the result."""
-    return _SEARCHES if any(_KINDS[each.kind].axes for each in forms) else 0
+    return _SEARCHES if any(KINDS[each.kind].axes for each in forms) else 0
 
 
 def _list_lengths(forms: Sequence[Form], stage: int) -> list[int]:
     if stage < find_last_stage(forms):
-        return [BINS * _KINDS[each.kind].axes for each in forms]
-    return [1 + prod(_KINDS[each.kind].get_shape(each.size)) for each in forms]
+        return [BINS * KINDS[each.kind].axes for each in forms]
+    return [1 + prod(KINDS[each.kind].get_shape(each.size)) for each in forms]
 
 
 def count_words(forms: Sequence[Form], stage: int) -> int:
@@ -247,7 +247,7 @@ class Binning:
         self._rows = rows
         self.forms = tuple(each.form for each in rows)
         self.stage = 0
-        self._axes = [[_Axis() for _ in range(_KINDS[each.kind].axes)] for each in self.forms]
+        self._axes = [[_Axis() for _ in range(KINDS[each.kind].axes)] for each in self.forms]
 
     @property
     def is_last(self) -> bool:
@@ -263,7 +263,7 @@ class Binning:
         """Return this party's counts (k,) of the present stage, which can be added to those of the others."""
         counts = [torch.zeros(0, dtype=torch.int64, device="cpu")]
         for rows, axes in zip(self._rows, self._axes, strict=True):
-            kind = _KINDS[rows.form.kind]
+            kind = KINDS[rows.form.kind]
             edges = [rows.columns.new_tensor(axis.edges) for axis in axes]
             if self.is_last:
                 counts += [rows.columns.new_tensor([rows.has_nan]), kind.count(rows.columns, edges, rows.form.size)]
@@ -297,7 +297,7 @@ def compute_metrics(forms: Sequence[Form], total: Tensor, rows: int, parties: in
     metrics = {}
     parts = total.split(_list_lengths(forms, find_last_stage(forms))) if forms else ()
     for form, words in zip(forms, parts, strict=True):
-        kind = _KINDS[form.kind]
+        kind = KINDS[form.kind]
         value, details = kind.finish(words[1:].double().view(kind.get_shape(form.size)))
         metrics[form.name] = Mean(None, 0, parties)
         if not words[0] and not isnan(value):

@@ -5,18 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from math import nan
 from numbers import Integral
 from typing import Any
 
 import torch.distributed as dist
+from torch import Tensor
 
 from quorate.core.errors import QuorateError, suggestion
 from quorate.core.torchrun import under_torchrun
 from quorate.loops.log import is_name, is_number
 from quorate.loops.parties.binned import MOST_WORDS, Binning, count_words, find_last_stage
+from quorate.loops.parties.noisy_counts import Counts
+from quorate.loops.parties.noisy_metrics import count_poolable, read_bounds
 from quorate.loops.parties.party import Party
-from quorate.loops.parties.predictions import Predictions
+from quorate.loops.parties.predictions import Predictions, read_column
 from quorate.loops.parties.sums import OwnMetrics, Pooled
 from quorate.loops.parties.tallies import MOST_ROWS
 from quorate.loops.script_warnings import warn_in_script
@@ -34,6 +38,10 @@ OTHER_FORMS = (
     " `Calibration`, with the same name and settings"
 )
 _UNDEFINED = "a party's predictions have a NaN, or all held-out rows together have no pair that can be compared"
+_DROWNED = (
+    "the noise hides its counts, as with few held-out rows; an AUC or a C-index also needs events, and scores that are"
+    " probabilities or logits of different sizes"
+)
 _FEWER_ROWS = (
     "a validation has the held-out rows of only {present} of the {parties} parties, so `pool_metrics` returns values"
     " that can't be compared with those of all; early stopping and plateau rules may be misled"
@@ -71,6 +79,8 @@ def pool_metrics(
     samples: int,
     minimize: str | None = None,
     maximize: str | None = None,
+    bounds: Mapping[str, tuple[float, float]] | None = None,
+    people: Any = None,
     **named: Any,
 ) -> dict[str, float]:
     """Return a validation's metrics over the held-out rows of all parties, in a loop with `samples=`.
@@ -82,17 +92,25 @@ def pool_metrics(
     A party that lacks a metric passes NaN, or leaves it out. That metric is then the mean over the other parties' rows.
     With masks, a metric needs all parties. Whatever can't be pooled is returned as NaN, and a warning says why.
 
+    With `privacy`, epsilon covers the result: it is computed from counts with noise, whose size is printed beside it.
+    Pass a value for each row then, with its `bounds`. A single number has no limit to what one row can do to it, so it
+    stays at the party, and is returned as it is. A run has epsilon for one call after each epoch, and for one more.
+
     A federation's server records the result with the round whose model was validated, and keeps that model for
     `quorate export --step`. It writes the best one to `best.safetensors`.
 
     Args:
         values: Means over rows, such as a loss or an accuracy, by name; likewise the keyword arguments. Take the root
-            of a mean square, or a ratio of two means, after this call. A value may also be an `Auc`, a `CIndex`, a
-            `ConfusionMatrix` or a `Calibration`, which is then computed from the rows of all parties together.
+            of a mean square, or a ratio of two means, after this call. A value may also be one number for each row, or
+            an `Auc`, a `CIndex`, a `ConfusionMatrix` or a `Calibration`, which is then computed from the rows of all
+            parties together.
         samples: The number of this party's held-out rows; 0 if it has none. The processes of one party divide these
             rows among them, and each gives its own part.
         minimize: The metric that is lowest for the best model. The default is "loss", if there is such a metric.
         maximize: In its place, the metric that is highest.
+        bounds: For `privacy`, the range to which each row's value is clipped, or that of a C-index's times, as in
+            `{"loss": (0, 5)}`. Booleans need none. Don't take them from the data.
+        people: The person of each held-out row, if `privacy` has `people`. Each person then counts equally.
 
     Returns:
         The pooled metrics of the weights that the model holds. Outside a federation or a process group, and with
@@ -106,12 +124,15 @@ def pool_metrics(
         {'accuracy': 0.9, 'loss': 0.25}
     """
     given = {**(values or {}), **named}
-    _require_metrics(given)
+    _require_names(given)
     goal = _read_goal(given, minimize, maximize)
     if isinstance(samples, bool) or not isinstance(samples, Integral) or not 0 <= int(samples) < MOST_ROWS:
         raise QuorateError(f"`samples` is the number of held-out rows, got {samples!r:.60}", "samples=len(held_out)")
     predictions = {name: given[name] for name in sorted(given) if isinstance(given[name], Predictions)}
-    for name, each in predictions.items():
+    limits = read_bounds(bounds, given)
+    others = sorted(given.keys() - predictions.keys())
+    columns = {name: _read_rows(name, given[name]) for name in others if _has_rows(given[name], name in limits)}
+    for name, each in (predictions | columns).items():
         if len(each) != samples:
             raise QuorateError(f"`{name}` has {len(each):,} rows, but `samples` is {samples:,}", f"samples={len(each)}")
     counted = [each._name_rows(name) for name, each in predictions.items()]
@@ -121,14 +142,15 @@ def pool_metrics(
             f"these metrics need {words:,} counts, but one call has room for {MOST_WORDS:,}, or three C-indices",
             "divide them among several calls of `pool_metrics`",
         )
-    numbers = {name: _read_number(given[name]) for name in sorted(given.keys() - predictions.keys())}
-    means = _find_means(OwnMetrics(int(samples), numbers, goal, False, counted))
+    numbers = {name: _read_number(columns[name].mean() if name in columns else given[name]) for name in others}
+    count_noisy = partial(count_poolable, others, columns, predictions, limits, people)
+    means = _find_means(OwnMetrics(int(samples), numbers, goal, False, counted), count_noisy)
     for name, each in predictions.items():
         each._details = means[name].details
     return {name: _get_value(means[name]) for name in sorted(means)}
 
 
-def _find_means(own: OwnMetrics) -> dict[str, Mean]:
+def _find_means(own: OwnMetrics, count_noisy: Callable[[Party, int], Counts | None]) -> dict[str, Mean]:
     """Return all parties' metrics if they can be pooled here, and otherwise this party's."""
     alone = {name: Mean(value, own.rows, 1) for name, value in own.values.items()}
     alone |= Binning(own.counted).run(lambda counts: counts, own.rows, 1)
@@ -148,22 +170,44 @@ def _find_means(own: OwnMetrics) -> dict[str, Mean]:
         party.log(f"on this party's {own.rows:,} held-out rows, {_describe(alone)}")
         party.warn("with Opacus, no metric leaves a party, so `pool_metrics` returns this party's own metrics")
         return alone
-    return dict.fromkeys(alone, Mean(None, 0, 0)) | _pool(party, own._replace(is_of_own_model=has_own_model()), alone)
+    own = own._replace(is_of_own_model=has_own_model())
+    if party.weigh_held_out is None:
+        return dict.fromkeys(alone, Mean(None, 0, 0)) | _pool(party, own, alone)
+    counts = count_noisy(party, own.rows)
+    if counts is None:
+        party.log(f"on this party's {own.rows:,} held-out rows, {_describe(alone)}")
+        return alone
+    names = [each.name for each in counts.forms]
+    goal = own.goal if own.goal is not None and own.goal[0] in names else None
+    own = OwnMetrics(own.rows, {}, goal, own.is_of_own_model, noisy=counts)
+    return alone | dict.fromkeys(names, Mean(None, 0, 0)) | _pool(party, own, alone)
 
 
-def _require_metrics(given: Mapping[str, Any]) -> None:
+def _require_names(given: Mapping[str, Any]) -> None:
     if not 0 < len(given) <= MOST_VALUES:
         raise QuorateError(
             f"`quorate.pool_metrics` takes 1 to {MOST_VALUES} metrics, got {len(given)}",
             "quorate.pool_metrics(loss=loss, samples=len(held_out))",
         )
-    for name, value in given.items():
+    for name in given:
         if not is_name(name):
             raise QuorateError(
                 f"a metric can't have the name {name!r:.80}", f"1 to {LONGEST_NAME} printable characters"
             )
-        if not isinstance(value, Predictions) and not is_number(value):
-            raise QuorateError(f"`{name}` must be one number, got {value!r:.60}", f"{name}=value.mean()")
+
+
+def _has_rows(value: Any, has_bounds: bool) -> bool:
+    """Return whether a value has a number for each row; a party with a single row has the shape (1,)."""
+    return not is_number(value) or (has_bounds and getattr(value, "ndim", 0) > 0)
+
+
+def _read_rows(name: str, value: Any) -> Tensor:
+    try:
+        return read_column(name, value)
+    except QuorateError:
+        raise QuorateError(
+            f"`{name}` must be one number, or one for each row; got {value!r:.60}", f"{name}=value.mean()"
+        ) from None
 
 
 def _read_number(value: Any) -> float:
@@ -199,7 +243,9 @@ def _pool(party: Party, own: OwnMetrics, alone: Mapping[str, Mean]) -> dict[str,
         party.warn(_FEWER_ROWS.format(present=pooled.parties, parties=pooled.parties + pooled.absent))
     counted = {each.form.name for each in own.counted}
     for name, mean in pooled.means.items():
-        if name in counted and mean.value is None:
+        if mean.noise is not None and mean.value is None:
+            party.warn(f"`pool_metrics` returns NaN for `{name}`, since {_DROWNED}")
+        elif name in counted and mean.value is None:
             party.warn(f"`pool_metrics` returns NaN for `{name}`, since {_UNDEFINED}")
         elif text := _describe_gap(name, mean, pooled):
             party.warn(text)
@@ -224,9 +270,13 @@ def describe_means(means: Mapping[str, Mean], rows: int, parties: int) -> str:
     texts = []
     for name, mean in means.items():
         text = f"{name} not pooled" if mean.value is None else f"{name} {mean.value:.4g}"
+        if mean.value is not None and mean.noise is not None:
+            text += f" ± {mean.noise:.2g}"
         if mean.value is not None and mean.rows != rows:
             text += f" (only {mean.rows:,} rows of {_count_parties(mean.parties)})"
         texts.append(text)
+    if any(each.noise is not None for each in means.values()):
+        return f"{', '.join(texts)} on the held-out rows of {_count_parties(parties)}, with a noisy count of {rows:,}"
     return f"{', '.join(texts)} on the {rows:,} held-out rows of {_count_parties(parties)}"
 
 

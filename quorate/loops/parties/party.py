@@ -7,7 +7,7 @@ from math import inf
 from numbers import Integral
 from typing import Any, NamedTuple, Protocol
 
-from torch import nn
+from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError
 from quorate.loops.parties.batch_norm import list_batch_norms
@@ -143,6 +143,8 @@ class Party:
         """Whether each party's scheduler was built for its own loader, and is stretched to the run."""
         self.sampler: Sampler | None = None
         """Draws the batches of its passes; None takes them from the script's loader."""
+        self.weigh_held_out: Callable[[Any, int], Tensor | None] | None = None
+        """With `privacy`, returns the weights of its held-out rows, given their people and their number."""
         self._steps_with_fewer = 0
         self.is_behind: Callable[[], bool] = bool
         """Returns whether the script has joined late, and its schedule is not yet where the run's is."""

@@ -16,7 +16,7 @@ from quorate.loops.parties.binned import UNIT, Rows, to_keys
 from quorate.programs.rounds.messages import MOST_CLASSES, Form, MetricKind
 
 
-def _read_column(name: str, values: Any, length: int | None = None) -> Tensor:
+def read_column(name: str, values: Any, length: int | None = None) -> Tensor:
     """Return one number for each row (n,), in float64 and in host memory."""
     if isinstance(values, Tensor):
         column = values.detach().to("cpu").double()
@@ -40,7 +40,7 @@ def _read_column(name: str, values: Any, length: int | None = None) -> Tensor:
 
 
 def _read_classes(name: str, values: Any, classes: int, length: int | None = None) -> Tensor:
-    column = _read_column(name, values, length)
+    column = read_column(name, values, length)
     wrong = column[(column != column.round()) | (column < 0) | (column >= classes)]
     if len(wrong):
         hint = f"compare with the positive class, as in `{name} == 2`" if classes == 2 else "raise `classes`"
@@ -57,8 +57,11 @@ def _read_size(name: str, size: Any) -> int:
 class Predictions:
     """A party's labels and predictions for one metric."""
 
-    def __init__(self, kind: MetricKind, columns: Sequence[Tensor], has_nan: bool = False, size: int = 2) -> None:
-        self._rows = Rows(Form("", kind, size), torch.stack(list(columns)), has_nan)
+    def __init__(
+        self, kind: MetricKind, columns: Sequence[Tensor], is_nan: Tensor | None = None, size: int = 2
+    ) -> None:
+        self._is_nan = torch.zeros_like(columns[0], dtype=torch.bool) if is_nan is None else is_nan
+        self._rows = Rows(Form("", kind, size), torch.stack(list(columns)), bool(self._is_nan.any()))
         self._details: Sequence[float] = ()
 
     def __len__(self) -> int:
@@ -85,7 +88,8 @@ class Auc(_Ranking):
     """The area under the ROC curve of all parties' held-out rows, as a metric for `pool_metrics`.
 
     The result is that of `sklearn.metrics.roc_auc_score`, except that scores within one of 256 bins count as equal.
-    The bins follow the quantiles of all parties' scores. A party's rows may all have the same class.
+    The bins follow the quantiles of all parties' scores. A party's rows may all have the same class. With `privacy`,
+    there are 17 fixed bins instead, which suit probabilities and logits.
 
     Args:
         labels: 1 for each positive row, and 0 for each negative one.
@@ -98,8 +102,8 @@ class Auc(_Ranking):
 
     def __init__(self, labels: Any, scores: Any) -> None:
         labels = _read_classes("labels", labels, 2)
-        scores = _read_column("scores", scores, len(labels))
-        super().__init__("auc", [labels, to_keys(scores)], bool(scores.isnan().any()))
+        scores = read_column("scores", scores, len(labels))
+        super().__init__("auc", [labels, to_keys(scores)], scores.isnan())
 
 
 class CIndex(_Ranking):
@@ -108,6 +112,7 @@ class CIndex(_Ranking):
     It is the share of the comparable pairs of rows in which the row with the earlier event has the higher risk. The
     result is that of `lifelines.utils.concordance_index(times, -risks, events)`, except that times within one of 256
     bins count as equal, and so do risks within one of 128. Pairs of rows from different parties count, too.
+    With `privacy`, the risks have the fixed bins of `Auc`, and the times have 8 bins between their `bounds`.
 
     Args:
         times: That of each row's event, or that at which it was censored.
@@ -120,12 +125,12 @@ class CIndex(_Ranking):
     """
 
     def __init__(self, times: Any, events: Any, risks: Any) -> None:
-        times = _read_column("times", times)
+        times = read_column("times", times)
         if times.isnan().any():
             raise QuorateError("`times` has a missing value", "leave out the rows without a time")
         events = _read_classes("events", events, 2, len(times))
-        risks = _read_column("risks", risks, len(times))
-        super().__init__("c_index", [events, to_keys(times), to_keys(risks)], bool(risks.isnan().any()))
+        risks = read_column("risks", risks, len(times))
+        super().__init__("c_index", [events, to_keys(times), to_keys(risks)], risks.isnan())
 
 
 class ConfusionMatrix(Predictions):
@@ -187,7 +192,7 @@ class Calibration(Predictions):
     def __init__(self, labels: Any, probabilities: Any, *, bins: int = 10) -> None:
         bins = _read_size("bins", bins)
         labels = _read_classes("labels", labels, 2)
-        probabilities = _read_column("probabilities", probabilities, len(labels))
+        probabilities = read_column("probabilities", probabilities, len(labels))
         if len(wrong := probabilities[(probabilities < 0) | (probabilities > 1)]):
             raise QuorateError(
                 f"`probabilities` must be between 0 and 1, got {float(wrong[0]):g}", "convert logits by `sigmoid()`"
@@ -195,7 +200,7 @@ class Calibration(Predictions):
         known = probabilities.nan_to_num(0.0)
         edges = torch.from_numpy(np.linspace(0.0, 1.0, bins + 1)[1:-1])  # which are rounded as scikit-learn's
         columns = [labels, torch.bucketize(known.contiguous(), edges), (known * UNIT).round().long()]
-        super().__init__("calibration", columns, bool(probabilities.isnan().any()), bins)
+        super().__init__("calibration", columns, probabilities.isnan(), bins)
 
     @property
     def curve(self) -> CalibrationCurve:

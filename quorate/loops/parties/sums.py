@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 from torch import Tensor
 
 from quorate.loops.parties.binned import Rows
+from quorate.loops.parties.noisy_counts import Counts
 from quorate.programs.rounds.messages import Mean
 
 
@@ -35,6 +36,7 @@ class OwnMetrics(NamedTuple):
         goal: The metric of the best model, and whether it should be high.
         is_of_own_model: Whether it has validated a model that the other parties don't have.
         counted: Its rows for the metrics that are no means, in the order of their names.
+        noisy: With `privacy`, the counts that may leave once they have their noise; nothing else does.
     """
 
     rows: int
@@ -42,6 +44,7 @@ class OwnMetrics(NamedTuple):
     goal: tuple[str, bool] | None
     is_of_own_model: bool
     counted: Sequence[Rows] = ()
+    noisy: Counts | None = None
 
 
 class Pooled(NamedTuple):

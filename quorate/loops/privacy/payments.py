@@ -106,6 +106,11 @@ class Payments:
             self._party.log(self.account.describe(is_quick=True))
         return True
 
+    @property
+    def can_pay_validation(self) -> bool:
+        """Whether `pay_validation` would return a multiplier."""
+        return self._validations > 0
+
     def pay_validation(self) -> float | None:
         """Record one noisy sum of held-out rows, and return its noise multiplier; None if the reserve is used up."""
         if self.plan is None or not self._validations:

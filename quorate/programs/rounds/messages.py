@@ -35,6 +35,8 @@ MOST_PARTS = 8
 """The limit of the terms into which a party splits its gradients."""
 MOST_COUNTS = 32
 """The limit of the things that parties count together, and of the numbers of each."""
+LARGEST_BOUND = 1e30
+"""The limit of a metric's bounds."""
 PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
 """The flat parts of a model: trained parameters, running statistics, and the bytes of all other buffers."""
 _SAMPLED = 4096  # entries of a model that its checksum covers
@@ -55,7 +57,8 @@ Counts = Annotated[
 ]
 """What parties have counted together, by name: their number, followed by the sums."""
 Topic = Literal["count", "roll", "step", "pause", "tally", "divide"]
-MetricKind = Literal["auc", "c_index", "confusion", "calibration"]
+Bound = Annotated[float, Field(ge=-LARGEST_BOUND, le=LARGEST_BOUND)]
+MetricKind = Literal["auc", "c_index", "confusion", "calibration", "mean"]
 Ending = Literal["usual", "own", "run"]
 """What the end of a worker's loop means: what its step says, only that it has no steps left, or the end of the run."""
 
@@ -183,6 +186,7 @@ class Mean(NamedTuple):
         parties: The number of those that have this metric.
         is_infinite: Whether a party's value is.
         details: What a metric with a `Form` has beside its value, such as the cells of a confusion matrix.
+        noise: The typical error that the noise of `privacy` causes; None without noise.
     """
 
     value: float | None
@@ -190,18 +194,21 @@ class Mean(NamedTuple):
     parties: Count
     is_infinite: bool = False
     details: tuple[float, ...] = ()
+    noise: float | None = None
 
 
 class Form(NamedTuple):
-    """A metric that is computed from counts; see `quorate.loops.parties.binned`.
+    """A metric that is computed from counts; see `binned` and `noisy_counts` in `quorate.loops.parties`.
 
     Args:
         size: Its number of classes or bins, if the script chooses one.
+        bounds: For noisy counts, those of a mean's values, or of a C-index's times.
     """
 
     name: Name
     kind: MetricKind
     size: Annotated[int, Field(ge=2, le=MOST_CLASSES)]
+    bounds: tuple[Bound, Bound] | None = None
 
 
 class Noise(NamedTuple):
@@ -500,7 +507,9 @@ class Term(_Header):
         best: The best value of the metric `name` that the party has got so far.
         forms: A validation's further metrics, whose counts of a `stage` follow the words of its `names`.
         edges: The checksum of the bins of those counts.
-        noise: None unless the step has a share of the parties' noise.
+        noise: None unless the step or the validation has a share of the parties' noise. Such a validation `is_fault`
+            if the party can't pay for it.
+        deviation: That of this share in each count of a validation.
         coded: None unless it has coded gradients, in place of `entries`.
         divides: Whether the worker divides one machine's steps with the others, or is finding out how.
         step_seconds: The time of its last step without waiting, and `whole_seconds` that of an undivided one, or 0.
@@ -537,6 +546,7 @@ class Term(_Header):
     stage: Count = 0
     edges: Count = 0
     noise: Noise | None = None
+    deviation: Annotated[float, Field(ge=0, le=1e9)] = 0.0
     coded: Coded | None = None
     divides: bool = False
     step_seconds: Seconds = 0.0
@@ -552,6 +562,7 @@ class Total(_Header):
         committee: The number of the key holders for the next term; their keys come along if they are new.
         repeats: Whether the term has to be sent again for these key holders. A validation then begins anew, unless the
             total has the counts with which it goes on to its next stage.
+        wants_counts: Whether a validation with noise can have a result, so that its counts are worth their price.
         calls_roll: Whether the next step begins with a new roll.
         calls_round: Whether the parties send their changes after this step.
         has_overflow: Whether all parties must let their `GradScaler` skip the step.
@@ -578,6 +589,7 @@ class Total(_Header):
     clock: Annotated[float, Field(ge=0, le=1e15)] = 0.0
     committee: Count = 0
     repeats: bool = False
+    wants_counts: bool = False
     calls_roll: bool = False
     calls_round: bool = False
     has_overflow: bool = False

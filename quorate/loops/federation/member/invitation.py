@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,7 +26,7 @@ class Invitation(NamedTuple):
     run: str | None = None
 
 
-def read_invitation(given: str | os.PathLike[str], log: Callable[[str], None] | None = None) -> Invitation:
+def read_invitation(given: str | os.PathLike[str]) -> Invitation:
     """Read a file, unless all users can read it, or the variable NAME for "env:NAME"."""
     text = os.fspath(given)
     if text.lstrip().startswith("{"):  # an error about a missing file would show the key

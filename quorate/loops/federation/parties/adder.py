@@ -16,6 +16,7 @@ from quorate.loops.federation.masks.unmasking import Committee, Unmasking
 from quorate.loops.federation.masks.words import decode_numbers, describe_numbers
 from quorate.loops.federation.parties import coded, terms
 from quorate.loops.federation.questions import Tensors, Waiting
+from quorate.loops.parties import binned, noisy_counts, tallies
 from quorate.loops.step import codes
 from quorate.programs.rounds.coding import HOST, read_message
 from quorate.programs.rounds.messages import InvalidMessage, Term
@@ -39,6 +40,19 @@ class Sum(NamedTuple):
     workers: list[int]
     numbers: Tensor
     values: Tensor | None
+
+
+def _require_valid_tally(term: Term) -> None:
+    if term.noise is None:
+        if any(each.kind not in binned.KINDS for each in term.forms):
+            raise InvalidMessage("a metric of noisy counts without noise")
+        words = tallies.count_words(len(term.names)) + binned.count_words(term.forms, term.stage)
+    elif not term.forms or any(each.kind == "mean" and each.bounds is None for each in term.forms):
+        raise InvalidMessage("a validation with noise that lacks its metrics or their bounds")
+    else:
+        words = noisy_counts.count_words(term.forms)
+    if term.numbers not in (0, words):
+        raise InvalidMessage("a validation whose words don't match its names")
 
 
 class Adder:
@@ -70,6 +84,8 @@ class Adder:
             raise InvalidMessage(f"gradients with {term.entries} entries")
         if term.coded is not None and (term.entries or term.topic != "step" or self._unmasking is not None):
             raise InvalidMessage("coded gradients in a term that can't have them")
+        if term.topic == "tally":
+            _require_valid_tally(term)
         if term.is_fault or not term.numbers:
             return {}
         if self._unmasking is not None:

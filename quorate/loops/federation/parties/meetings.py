@@ -20,7 +20,6 @@ from quorate.loops.federation.parties.adder import Adder, Received, Sum
 from quorate.loops.federation.parties.division import DivisionWatch
 from quorate.loops.federation.parties.pooling import Archive, Attendance, Pooling
 from quorate.loops.federation.questions import Tensors, Waiting
-from quorate.loops.parties import binned, tallies
 from quorate.loops.parties.metrics import OTHER_FORMS
 from quorate.loops.step import codes
 from quorate.programs.rounds.member import Member
@@ -139,9 +138,6 @@ class Meetings:
 
     def receive(self, worker: int, term: Term, tensors: Tensors, time: float) -> None:
         """Take a term, or raise `InvalidMessage`."""
-        words = tallies.count_words(len(term.names)) + binned.count_words(term.forms, term.stage)
-        if term.topic == "tally" and term.numbers not in (0, words):
-            raise InvalidMessage("a validation whose words don't match its names")
         if term.topic == "count" and not 0 < term.numbers < MOST_COUNTS:
             raise InvalidMessage(f"a count of {term.numbers} numbers")
         received = Received(term, self._adder.read(worker, term, tensors), time)

@@ -7,6 +7,7 @@ to it later, gets the same result, provided that it holds the same weights.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from math import sqrt
 from typing import Any, NamedTuple, Protocol
 
 from quorate.core.messages import Message
@@ -14,9 +15,10 @@ from quorate.core.trees import Tree
 from quorate.loops.federation.parties import terms
 from quorate.loops.federation.parties.adder import Adder, Received, Sum
 from quorate.loops.federation.parties.fingerprints import are_same_weights
+from quorate.loops.federation.parties.noisy_validations import read_counts
 from quorate.loops.federation.questions import Waiting
 from quorate.loops.federation.trust_settings import FEWEST_SUMMED
-from quorate.loops.parties import binned, tallies
+from quorate.loops.parties import binned, noisy_counts, tallies
 from quorate.loops.parties.metrics import NO_ROWS, OWN_MODELS
 from quorate.programs.rounds.messages import InvalidMessage, Mean, Term
 from quorate.programs.rounds.record import Record
@@ -35,6 +37,11 @@ _OTHER_HOLDERS = (
 )
 _TOO_FEW = f"with masks, at least {FEWEST_SUMMED} parties must have held-out rows"
 _UNOPENED = "the parties' sum can't be read; the server's log says why"
+_UNPAID = (
+    "a party has no epsilon for this validation; from its first step on, a run has enough for one call of"
+    " `pool_metrics` after each epoch, and for one more"
+)
+_OTHER_NOISE = "the parties' validations have different noise"
 _MISSED = "the other parties have made this validation without this one, which does not have the weights they validated"
 _LOST_BEST = "this party has joined late, and the server no longer has the best model that it has missed"
 
@@ -209,11 +216,15 @@ class Pooling:
             best=(max if term.maximizes else min)(known, default=None),
         )
         problem = self._find_problem(found, attendance)
+        if term.noise is not None and not term.stage and not problem:
+            return Answer({"repeats": True, "wants_counts": True})
         summed = problem or (yield from self._add(group))
         if summed == _UNOPENED and has_lost_party():  # for which the others wait again
             return Answer({"repeats": True})
         if isinstance(summed, str):
             validation = validation._replace(problem=summed)
+        elif term.noise is not None:
+            validation = _read_noisy_sum(term, summed, validation)
         elif term.stage < binned.find_last_stage(term.forms):
             counts = summed.numbers[tallies.count_words(len(term.names)) :].long()
             return Answer({"repeats": True}, {terms.NUMBERS: (counts,)})
@@ -237,6 +248,10 @@ class Pooling:
             return _ELSEWHERE
         if attendance.absent and any(each.is_repeated for each in found):
             return _INTERRUPTED
+        if any(each.is_fault for each in found):
+            return _UNPAID
+        if len({(each.noise, each.deviation) for each in found}) > 1:
+            return _OTHER_NOISE
         return ""
 
     def _add(self, group: Group) -> Waiting[Sum | str]:
@@ -244,7 +259,8 @@ class Pooling:
         holders: Collection[int] | None = _list_holders(group)
         if not holders:
             return NO_ROWS
-        if self._has_masks:
+        # With noise, the change of a sum shows no party, and each one has paid to be in it.
+        if self._has_masks and next(iter(group.values())).term.noise is None:
             if len(holders) < FEWEST_SUMMED:
                 return _TOO_FEW
             holders = self._choose_holders(holders, group.keys())
@@ -280,6 +296,13 @@ class Pooling:
         # A party that restarts with a shared secret gets another number.
         has_lost_rows = any(each in present and each not in holders for each in earlier)
         return holders if len(holders) == len(earlier) and not has_lost_rows else None
+
+
+def _read_noisy_sum(term: Term, found: Sum, validation: Validation) -> Validation:
+    parties = len(found.workers)
+    counts = read_counts(found.numbers, term)
+    rows, means = noisy_counts.compute_metrics(term.forms, counts, term.deviation * sqrt(parties), parties)
+    return validation._replace(parties=parties, rows=rows, means=means, workers=tuple(found.workers))
 
 
 def _list_holders(group: Group) -> list[int]:

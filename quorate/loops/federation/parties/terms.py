@@ -145,7 +145,7 @@ def decode_words(words: Tensor, term: Term) -> Tensor:
 def describe_sum(term: Term) -> tuple[object, ...]:
     """Return all in which the terms of one sum agree."""
     if term.topic == "tally":
-        return term.topic, term.numbers, term.names, term.forms, term.stage, term.edges
+        return term.topic, term.numbers, term.names, term.forms, term.stage, term.edges, term.deviation
     kind = term.topic, term.name, term.is_exact, term.part, term.roll, term.parties, term.numbers, term.entries
     return kind if term.coded is None else (*kind, term.coded)
 

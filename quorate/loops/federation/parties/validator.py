@@ -17,11 +17,13 @@ from quorate.core.terminal import escape_line
 from quorate.loops.federation.member.model_parts import ModelParts
 from quorate.loops.federation.parties import terms
 from quorate.loops.federation.parties.fingerprints import compute_fingerprint
+from quorate.loops.federation.parties.noisy_validations import ValidationNoise
 from quorate.loops.federation.parties.sums import ServerSums
 from quorate.loops.federation.parties.worker import PartyWorker
 from quorate.loops.node.team import Team
 from quorate.loops.parties import tallies
 from quorate.loops.parties.binned import Binning, Rows, count_words, gather_rows
+from quorate.loops.parties.noisy_counts import Counts
 from quorate.loops.parties.sums import OwnMetrics, Pooled
 from quorate.loops.script.held_saves import HeldSaves
 from quorate.loops.step.watched import WatchedScript
@@ -78,6 +80,9 @@ class Validator:
         self._knows_best = True
         self._saves = HeldSaves(warn, log)
         self._has_personal_layers = False
+        settings = parts.setup.settings
+        self.noise = None if settings.privacy is None else ValidationNoise(settings)
+        """With `privacy`, all that a validation sends of its rows goes through this."""
         self.is_latecomer = False
         """Whether the run had made steps before this process came."""
         self.lacks_result = False
@@ -205,12 +210,21 @@ class Validator:
 
             async def ask(worker: PartyWorker) -> dict[str, Any]:
                 version = self._find_version(worker, fingerprint, has_handed_in)
-                # Without shared gradients, the fingerprint of other weights would tell of this party's data.
-                is_public = version >= 0 or shares_gradients
-                fields = {"place": place, "version": version, "fingerprint": fingerprint if is_public else ()}
+                # The fingerprint of other weights would tell of this party's data, unless the gradients are shared.
+                # Even then, the script may have computed them from its rows, which epsilon would not cover.
+                is_public = version >= 0 or (shares_gradients and self.noise is None)
+                fields: dict[str, Any] = {"place": place, "version": version}
+                fields["fingerprint"] = fingerprint if is_public else ()
+                name, maximizes = own.goal or ("", False)
+                fields |= {"name": name, "maximizes": maximizes, "ticket": secrets.randbits(52) + 1}
+                fields["best"] = None if own.goal is None else self._best.get(own.goal)
                 total = Total(sequence=0, problem=_SERVER_GONE)
                 with suppress(RunError) if worker.is_over else nullcontext():
-                    total = await self._send(worker, parts, counted, own.goal, fields)
+                    if self.noise is None:
+                        total = await self._send(worker, parts, counted, fields)
+                    else:
+                        assert own.noisy is not None
+                        total = await self._send_noisy(worker, own.noisy, self.noise, fields)
                 if total.are_apart and has_handed_in and worker.shares_gradients:
                     # After a lost connection, what the codec has left out differs between the parties, and would stay.
                     worker.averager.discard_steps()
@@ -243,20 +257,13 @@ class Validator:
         return version if fingerprint == expected else -1
 
     async def _send(
-        self,
-        worker: PartyWorker,
-        parts: Sequence[Part],
-        counted: Sequence[Rows],
-        goal: tuple[str, bool] | None,
-        fields: dict[str, Any],
+        self, worker: PartyWorker, parts: Sequence[Part], counted: Sequence[Rows], fields: dict[str, Any]
     ) -> Total:
         """Send a validation until a server has answered it."""
         sums = self._sums
         rows = sum(rows for rows, _ in parts)
         own = tallies.add_tallies(parts)
-        name, maximizes = goal or ("", False)
-        fields = fields | {"name": name, "maximizes": maximizes, "ticket": secrets.randbits(52) + 1}
-        fields |= {"names": tuple(own), "best": None if goal is None else self._best.get(goal)}
+        fields = fields | {"names": tuple(own)}
         binning = Binning(counted)
         while True:
             words = tallies.encode(rows, [own.get(each, tallies.Tally()) for each in fields["names"]], sums.has_masks)
@@ -275,6 +282,29 @@ class Validator:
             else:
                 binning = Binning(counted)
                 fields["names"] = answer[0].names or fields["names"]
+
+    async def _send_noisy(
+        self, worker: PartyWorker, counts: Counts, noise: ValidationNoise, fields: dict[str, Any]
+    ) -> Total:
+        """Do the same with noise. A party without rows sends its share of that, too."""
+        sums = self._sums
+        fields = fields | {"forms": counts.forms, "noise": noise.demand}
+        released = None
+        while True:
+            if released is None:
+                term = sums.make_term(worker, "tally", is_fault=not noise.payments.can_pay_validation, **fields)
+                answer = await sums.ask(worker, term, {})
+            else:
+                words, deviation = released
+                term = sums.make_term(worker, "tally", stage=1, numbers=len(words), deviation=deviation, **fields)
+                answer = await sums.ask(worker, term, sums.pack(term, words))
+            released = None
+            if answer is None:
+                fields["is_repeated"] = True
+            elif not answer[0].repeats:
+                return answer[0]
+            elif answer[0].wants_counts:
+                released = noise.release(counts)
 
     def _accept(self, total: Total, goal: tuple[str, bool] | None) -> Pooled:
         """Return what the script may learn of a total, and follow whether it knows the run's best result."""

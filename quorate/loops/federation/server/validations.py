@@ -4,7 +4,8 @@
 the server's. `parties` and `samples` count its parties and held-out rows, and `absent` the parties that it lacks.
 `values` has the pooled metrics, and `counts` the rows and the parties of each. `details` has the largest error of an
 AUC or a C-index, the cells of a confusion matrix row by row, and the rows, positives and summed probabilities of a
-calibration's bins, one after the other. `problem` says why a validation has no result.
+calibration's bins, one after the other. With `privacy`, all these are estimates, and `noise` has the typical
+error of each metric. `problem` says why a validation has no result.
 `place` has the time on the script's clock, and the number of the validation among those of that time. `is_best` and
 `written_at` follow. The other keys let a server give the same result to a party that comes later.
 
@@ -47,6 +48,7 @@ def _write_line(validation: Validation) -> dict[str, Any]:
     line = {"parties": validation.parties, "samples": validation.rows, "values": validation.values}
     line["counts"] = {name: [each.rows, each.parties, each.is_infinite] for name, each in validation.means.items()}
     line["details"] = {name: each.details for name, each in validation.means.items() if each.details}
+    line["noise"] = {name: each.noise for name, each in validation.means.items() if each.noise is not None}
     return line | {name: getattr(validation, name) for name in _COPIED}
 
 
@@ -57,6 +59,8 @@ def _read_line(line: Mapping[str, Any]) -> Validation:
     means = {name: Mean(line["values"].get(name), *each) for name, each in counts.items()}
     for name, details in line.get("details", {}).items():
         means[name] = means[name]._replace(details=tuple(details))
+    for name, noise in line.get("noise", {}).items():
+        means[name] = means[name]._replace(noise=noise)
     copied: dict[str, Any] = {"reached": (line["generation"] or 0, line["step"] or 0)}
     for name in line.keys() & _COPIED:
         copied[name] = tuple(line[name]) if isinstance(line[name], list) else line[name]
@@ -120,6 +124,8 @@ class Validations:
         name, maximizes = validation.goal
         if self._best is not None and name in self._best.values:
             rows = self._best.means[name].rows
+            if validation.means[name].noise is not None:  # a noisy count says nothing of which rows are missing
+                rows = validation.means[name].rows
             if validation.means[name].rows < rows:
                 return False, f", which is not compared with the best one, since that had {rows:,} rows"
             change = validation.values[name] - self._best.values[name]

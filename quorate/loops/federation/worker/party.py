@@ -81,6 +81,8 @@ class FederatedParty(ServerSums):
         self.has_finished = False
         self.validator = Validator(self, script, connection.parts, connection.team, connection.warn, connection.log)
         self.get_position = lambda: self.validator.position
+        if self.validator.noise is not None:
+            self.party.weigh_held_out = self.validator.noise.weigh_rows
 
     def prepare(self, invitation: Invitation, stack: ExitStack) -> None:
         """Do what must precede the first connection."""

@@ -51,6 +51,8 @@ class PrivateParty(FederatedParty):
         account = open_account(self._privacy, invitation, stack)
         trained = list(connection.parts.trained.values())
         self._payments = Payments(self._privacy, self.party, account)
+        assert self.validator.noise is not None
+        self.validator.noise.payments = self._payments
         self._training = PrivateTraining(self._privacy, self.party, self, self._payments, script.model, trained, stack)
         self.party.sampler = self._training
         if any(each.request.privacy is None for each in RESULTS.get(invitation.identity.name, ())):

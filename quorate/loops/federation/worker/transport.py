@@ -143,7 +143,7 @@ class ServerTransport:
         run = self.processes
         team = run.team
         optimizers = self._script.optimizers
-        invitation = read_invitation(self._invitation, print_event)._replace(run=self._run_name)
+        invitation = read_invitation(self._invitation)._replace(run=self._run_name)
         run.preemption.watch(stack)
         identity = invitation.identity
         if len(set(team.gather(identity.name))) > 1:
