@@ -353,6 +353,9 @@ def distributed(
 
             team, inner = stack.enter_context(_form_team(model, optimizer, device, timeout))
             own = read_own_data(settings.get("samples"), chosen.weighting)
+            named = {*settings, *(program if isinstance(program, Mapping) else ())}
+            if own is not None and named.isdisjoint(("secure_aggregation", "privacy")):
+                own = own._replace(has_default_masks=True)
             arguments = (federation, team, timeout or _TIMEOUT, objects, settings.get("offload"), audited)
             of_worker = (settings.get("run"), own, inner, settings.get("privacy"))
             loop = stack.enter_context(FederatedLoop(model, optimizer, chosen, *arguments, *of_worker))

@@ -62,7 +62,7 @@ _Text = Annotated[str, Field(max_length=LONGEST_TEXT)]
 _Table = str | dict[str, Any]
 _Shapes = tuple[tuple[str, tuple[Count, ...]], ...]
 _COMPONENTS = ("codec", "downlink", "outer_optimizer", "aggregator", "pre_aggregator")
-_DERIVED = ("program", "has_default_codec", "has_default_masks", "own_data")
+_DERIVED = ("program", "has_default_codec", "own_data")
 _OWN_STEPS = "; with `samples`, it counts the steps over all parties' data, so leave it out if a loader gives it"
 _WITHOUT_MASKS = f"it masks its updates, but the run was begun without masks; to go on unmasked, pass {UNMASKED}"
 _WITH_MASKS = "it does not mask its updates, but the run has masks; pass secure_aggregation=True"
@@ -96,8 +96,6 @@ class Settings(BaseModel):
     seed: Count = 0
     has_default_codec: bool = False
     secure_aggregation: Annotated[bool, Field(strict=True)] = False
-    has_default_masks: Annotated[bool, Field(exclude=True)] = False
-    """Whether a party has left that setting to its number of `workers`; this is neither sent nor stored."""
     members: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] | None = None
     audits: Annotated[float, Field(ge=0, le=1)] = 0.0
     auditor: AuditorSettings | None = None
@@ -445,7 +443,7 @@ class Setup(BaseModel):
                 return "it gives `samples`, but the other workers don't" if theirs else "it lacks the others' `samples`"
             if ours != theirs and name == "secure_aggregation":
                 return _WITHOUT_MASKS if theirs else _WITH_MASKS
-            if ours != theirs and name != "has_default_masks":
+            if ours != theirs:
                 text = f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
                 return text + _OWN_STEPS if name == "steps" and self.settings.own_data else text
         if any(getattr(other, name) != getattr(self, name) for name in ("is_adaptive", "lookahead", "adaptive_rate")):

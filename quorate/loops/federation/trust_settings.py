@@ -59,7 +59,7 @@ def choose_trust_defaults(settings: _Settings, given: Mapping[str, Any]) -> dict
     has_masks = settings.secure_aggregation
     if settings.own_data and "secure_aggregation" not in given:
         has_masks = settings.workers >= FEWEST_SUMMED
-        changes = {"secure_aggregation": has_masks, "has_default_masks": True}
+        changes["secure_aggregation"] = has_masks
     if (has_masks or settings.audits) and given.get("codec", "int8") not in ("int8", "identity"):
         raise RecipeError(
             f"changes with the codec {given['codec']!r} can't be added under masks, or compared in an audit",

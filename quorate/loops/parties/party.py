@@ -56,10 +56,11 @@ _BATCH_NORM = (
 
 
 class OwnData(NamedTuple):
-    """The arguments `samples` and `weighting`."""
+    """The arguments `samples` and `weighting`, and whether a federation's number of `workers` decides on its masks."""
 
     rows: int
     counts_rows: bool
+    has_default_masks: bool = False
 
 
 def read_own_data(samples: Any, weighting: Any) -> OwnData | None:

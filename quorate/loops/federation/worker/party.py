@@ -74,6 +74,7 @@ class FederatedParty(ServerSums):
         self.party.is_behind = self._is_behind
         self.report = self._describe_step
         self._has_begun_step = False
+        self._has_default_masks = own is not None and own.has_default_masks
         self.held_out = 0
         """The most rows of this process in a pooled validation."""
         self.has_predictions = False
@@ -100,7 +101,7 @@ class FederatedParty(ServerSums):
 
     def _require_masks_for_three(self) -> None:
         """Refuse to be a third party of a run whose `workers` were too few for masks, unless the script has chosen."""
-        if self.has_masks or not self._connection.settings.has_default_masks:
+        if self.has_masks or not self._has_default_masks:
             return
         parties = self._team.gather(len(self.members))[0]
         if parties >= FEWEST_SUMMED:
@@ -146,7 +147,7 @@ class FederatedParty(ServerSums):
     def finish(self) -> None:
         """Note that the loop has ended without an error, unless masks that nobody has asked for have cut it short."""
         run = self._connection
-        if self.has_masks and run.settings.has_default_masks and self._has_steps_left():
+        if self.has_masks and self._has_default_masks and self._has_steps_left():
             raise RunError(
                 f"the run has ended at step {run.step}, long before this party's loop, since a masked sum needs"
                 f" {FEWEST_SUMMED} parties with steps left",
