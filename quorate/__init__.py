@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from quorate.loops.parties.predictions import ConfusionMatrix as ConfusionMatrix
     from quorate.loops.prepare_columns import prepare_columns as prepare_columns
     from quorate.loops.privacy.guarantee import DifferentialPrivacy as DifferentialPrivacy
+    from quorate.loops.privacy.survival import survival_loss as survival_loss
     from quorate.loops.start import finish as finish
     from quorate.loops.start import start as start
     from quorate.loops.work.split_step import split_step as split_step
@@ -96,6 +97,7 @@ _PUBLIC = {
     "split_step": "loops.work.split_step",
     "split_work": "loops.work.split_work",
     "start": "loops.start",
+    "survival_loss": "loops.privacy.survival",
     "sweep": "api",
 }
 """The module that defines each public name. Names are imported on first use, because importing torch takes seconds."""

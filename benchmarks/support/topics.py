@@ -343,6 +343,7 @@ TOPICS = (
             Section("differential_privacy", "How much accuracy does differential privacy cost?"),
             Section("private_parties", "Do parties with an epsilon get the model of pooled DP-SGD?"),
             Section("default_masks", "What do masks cost the README's federations?", digits=2),
+            Section("private_step", "What does a private step cost beside Opacus?"),
             Section("nopeek_noise", "Does NoPeek with noise hide the inputs of split learning?"),
             Section("two_party_prediction", "What does private prediction cost?", omit=("simulated time*",), digits=2),
             Section("private_prediction", "Do helper servers send less than SPU?", omit=("test images", "rounds")),

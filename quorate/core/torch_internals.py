@@ -10,7 +10,7 @@ import copy
 import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from datetime import timedelta
 from functools import cache
 from importlib import import_module
@@ -48,6 +48,8 @@ require_attributes(
     "optim.lr_scheduler.LRScheduler._get_lr_called_within_step",
     "optim.lr_scheduler.CosineAnnealingLR._get_closed_form_lr",
     "utils.data.dataloader._BaseDataLoaderIter",
+    "overrides._get_current_function_mode",
+    "overrides._pop_mode_temporarily",
     "utils._python_dispatch.TorchDispatchMode",
     "utils._pytree.tree_flatten",
     "utils._pytree.tree_leaves",
@@ -63,9 +65,7 @@ require_attributes(
     "_C._functions.NllLossBackward0._saved_total_weight",
     "_C._functions.NllLossBackward0._saved_reduction",
     "_C._functions.NllLossBackward0._input_metadata",
-    "_C._functions.NllLossBackward0._saved_weight",
     "_C._functions.NllLossBackward0._raw_saved_total_weight",
-    "_C._functions.BinaryCrossEntropyWithLogitsBackward0._saved_pos_weight",
     "_C._functions.MulBackward0._saved_self",
     "_C._functions.MmBackward0._saved_mat2",
     "_C._functions.NllLoss2DBackward0._saved_total_weight",
@@ -84,6 +84,9 @@ require_attributes(
     "_C.DisableTorchFunctionSubclass",
     "_C._autograd._top_saved_tensors_default_hooks",
     "_C._are_functorch_transforms_active",
+    "_C._functorch._add_batch_dim",
+    "_C._functorch._unwrap_batched",
+    "_C._functorch.maybe_current_level",
     "_C._current_graph_task_id",
     "_C._disabled_torch_function_impl",
     "_amp_foreach_non_finite_check_and_unscale_",
@@ -187,6 +190,32 @@ def set_twister_words(generator: torch.Generator, words: Tensor) -> None:
     generator.set_state(state)
 
 
+def leave_function_mode(mode: object) -> AbstractContextManager[Any]:
+    """Return a context without a mode of torch functions, if that is the innermost one."""
+    overrides: Any = torch.overrides
+    return overrides._pop_mode_temporarily() if overrides._get_current_function_mode() is mode else nullcontext()
+
+
+def get_vmap_level() -> int:
+    """Return the number of the innermost transform of `torch.func` that is running; 0 outside of one."""
+    return torch._C._functorch.maybe_current_level() or 0
+
+
+def unwrap_batched(tensor: Tensor, level: int) -> tuple[Tensor, int | None]:
+    """Return the tensor behind one within `torch.vmap`, and its mapped axis; None if it has none."""
+    return torch._C._functorch._unwrap_batched(tensor, level)
+
+
+def wrap_batched(tensor: Tensor, level: int) -> Tensor:
+    """Return the tensor within `torch.vmap` that maps the first axis of a plain one."""
+    return torch._C._functorch._add_batch_dim(tensor, 0, level)
+
+
+def list_operator_arguments(operator: Any) -> list[str]:
+    """Return the names of the arguments of an operator that a dispatch mode gets."""
+    return [each.name for each in operator._schema.arguments]
+
+
 def get_storage_id(tensor: Tensor) -> int:
     """Return a number that all views of a storage share; unlike its address, it exists on the device "meta"."""
     return int(tensor.untyped_storage()._cdata)
@@ -280,11 +309,6 @@ def copy_with_children(module: nn.Module, children: Mapping[str, nn.Module]) -> 
 def has_call_hooks(module: nn.Module) -> bool:
     """Return whether a module has hooks for its forward or its backward pass."""
     return any((module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks))
-
-
-def has_backward_hooks(module: nn.Module) -> bool:
-    """Return whether a module has hooks that run after its backward pass."""
-    return bool(module._backward_hooks)
 
 
 def unwrap_hook(hook: Any) -> Any:
@@ -452,11 +476,6 @@ def get_output_shape(node: Any, output: int) -> tuple[int, ...]:
 def has_saved(node: Any, name: str) -> bool:
     """Return whether a node of an autograd graph keeps a value, such as "total_weight", for its backward pass."""
     return hasattr(type(node), f"_saved_{name}")
-
-
-def has_saved_tensor(node: Any, name: str) -> bool:
-    """Return whether such a value, which the operator may lack, was given."""
-    return getattr(node, f"_saved_{name}", None) is not None
 
 
 def read_saved_number(node: Any, name: str) -> float | None:

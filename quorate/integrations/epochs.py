@@ -267,6 +267,11 @@ class Epochs:
         """Whether this worker is a party, whose epochs are those over all parties' data."""
         return self._work.has_own_data
 
+    @property
+    def draws_batches(self) -> bool:
+        """Whether Quorate chooses each batch's rows, so that a loss must not depend on the step's other batches."""
+        return self._work.draws_batches
+
     def count_batches(self, loader: Any) -> int:
         """Return the length that a party's loader would have with all parties' data; the first call is a collective."""
         return self._work.count_items(loader)

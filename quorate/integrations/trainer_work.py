@@ -259,6 +259,8 @@ class TrainerWork:
         Args:
             is_exact: Whether the mean of all workers' products is the count of the whole step.
         """
+        if self._epochs.draws_batches:
+            return None  # the trainer then takes each batch's own mean
         processes = self._epochs.processes
         joins_shards = self._trainer.args.average_tokens_across_devices and processes.shards > 1 and not self.is_party
         if tokens is None or (factor == 1 and not is_exact and not joins_shards):

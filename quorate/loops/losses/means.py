@@ -29,7 +29,6 @@ class Mean(NamedTuple):
         outputs: The shape that this tensor has had before it was flattened.
         total_weight: For a cross-entropy, the sum of its targets' class weights, without the ignored ones.
         is_quotient: Whether the script itself divides a sum.
-        node: That of the reduction, which keeps the graph alive; None unless it was asked for.
     """
 
     denominator: float | None
@@ -38,7 +37,6 @@ class Mean(NamedTuple):
     outputs: Shape = ()
     total_weight: float | None = None
     is_quotient: bool = False
-    node: Any = None
 
     @property
     def classes(self) -> int:
@@ -85,7 +83,7 @@ class _Number(NamedTuple):
     divisor: float | None = None
 
 
-def find_means(loss: Tensor, keeps_nodes: bool = False) -> list[Mean]:
+def find_means(loss: Tensor) -> list[Mean]:
     """Return the means in a loss, from left to right; plain sums and penalties on parameters are left out."""
     if loss.grad_fn is None:
         return []
@@ -101,7 +99,7 @@ def find_means(loss: Tensor, keeps_nodes: bool = False) -> list[Mean]:
         seen.add(number.edge)
         for found in reversed(_expand(number)):
             if isinstance(found, Mean):
-                means.append(found._replace(node=number.edge.node) if keeps_nodes else found)
+                means.append(found)
             else:
                 pending.append(found)
     return means

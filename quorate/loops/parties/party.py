@@ -95,8 +95,11 @@ def describe_uncorrected_norm(name: str, can_be_corrected: bool) -> str:
 class Sampler(Protocol):
     """Chooses the rows of a party's batches."""
 
-    def draw(self, loader: Any, items: int, steps: int | None) -> Iterator[Any]:
-        """Return batches without end, given the items of an epoch, and the steps of the run if these are known."""
+    def draw(self, loader: Any, items: int, steps: int | None, epochs: int | None) -> Iterator[Any]:
+        """Return batches without end, given the items of an epoch, and the run's steps and epochs if known."""
+
+    def note_place(self, is_last: bool) -> None:
+        """Learn whether the next batch is the last one of its pass."""
 
     def end_pass(self) -> None:
         """Note that the script has left a pass."""

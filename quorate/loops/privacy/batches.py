@@ -1,40 +1,217 @@
-"""Draws a party's batches by Poisson sampling, for which epsilon is computed."""
+"""Draws a party's batches by Poisson sampling, for which epsilon is computed, and collates each person alone."""
 
 from __future__ import annotations
 
 import os
+import random
 import secrets
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset, default_collate
 
 from quorate.core.errors import QuorateError
-from quorate.loops.work.loaders import has_indices, load_in_order
+from quorate.core.global_generators import RandomState, seed_all_temporarily, set_seed
+from quorate.core.torch_internals import TWISTER_WORDS, set_twister_words
+from quorate.loops.privacy.gradients.trees import Path, replace, walk
+from quorate.loops.work.loaders import has_indices
 from quorate.privacy.differential.randomness import uniform
 
-LOADER = "iterate over `quorate.split_work(DataLoader(dataset, batch_size=...))`, and make one step for each batch"
+LOADER = "iterate over `quorate.split_work(DataLoader(dataset, batch_size=...))`, and use each batch for one loss"
+_FEWEST_SHOWN = 2  # many scripts fail on fewer rows
+_EXAMPLES = 16
 
 
 class Draw(NamedTuple):
-    """The people of a batch.
+    """The people (c,) of a batch.
 
     Args:
-        people: For each row (n,), the number of its person within the batch.
-        is_empty: Whether nobody was drawn. Many models fail on no rows, so the script then gets one that doesn't count.
+        rows: The indices of each person's rows.
+        shown: The indices of the rows that the script gets.
+        copies: How often a person's only row is in their own batch.
     """
 
-    people: Tensor
-    is_empty: bool
+    people: NDArray[np.int64]
+    rows: Sequence[Sequence[int]]
+    shown: Sequence[int]
+    copies: int
+
+
+class Group(NamedTuple):
+    """Some people (c,) whose batches have the same shapes.
+
+    Args:
+        rows: Those in each person's batch.
+        tensors: The batches' tensors (c, ...), by their paths.
+        others: Each batch's other leaves; empty if there are none.
+    """
+
+    people: NDArray[np.int64]
+    rows: int
+    tensors: dict[Path, Tensor]
+    others: Sequence[dict[Path, Any]]
+
+    def take(self, place: int) -> dict[Path, Any]:
+        """Return the leaves of one person's batch."""
+        tensors = {path: each[place].clone() for path, each in self.tensors.items()}
+        return tensors | (self.others[place] if self.others else {})
+
+
+class Batch(NamedTuple):
+    """A loaded draw.
+
+    Args:
+        shown: What the script gets.
+        witness: The leaves of `WitnessRows`, collated after all others.
+    """
+
+    draw: Draw
+    shown: Any
+    groups: list[Group]
+    witness: dict[Path, Any]
+    collator: Collator
+
+    @property
+    def copies(self) -> int:
+        """See `Draw`."""
+        return self.draw.copies
+
+    @property
+    def shows_drawn(self) -> bool:
+        """Whether the script gets exactly the drawn rows."""
+        return len(self.draw.shown) == sum(map(len, self.draw.rows))
+
+    def list_examples(self) -> Sequence[Sequence[int]]:
+        """Return the rows of some people; single ones if too few people were drawn."""
+        rows = self.draw.rows
+        return rows if len(rows) >= _EXAMPLES else [[each] for each in self.draw.shown]
+
+
+@contextmanager
+def draw_secretly(device: torch.device) -> Iterator[None]:
+    """Seed the global generators from the system's within this context.
+
+    With the script's seed, one more person would shift the dropout and the augmentation of all others in a known way.
+    """
+    before = RandomState(device)
+    try:
+        set_seed(secrets.randbits(63), device)
+        words = np.frombuffer(os.urandom(4 * TWISTER_WORDS), np.uint32)  # a CPU's generator takes 32 bits of a seed
+        set_twister_words(torch.default_generator, torch.from_numpy(words.astype(np.int64)))
+        np.random.seed(np.frombuffer(os.urandom(32), np.uint32))
+        random.seed(secrets.randbits(256))
+        yield
+    finally:
+        before.restore()
+
+
+def _copy_containers(rows: Sequence[Any]) -> Any:
+    """Return rows that a collate function may take apart."""
+    return replace(list(rows), lambda each: each, lambda _: False)
+
+
+class WitnessRows(NamedTuple):
+    """The rows of one person, which each step of a run collates again, to find a state; see `Witness`.
+
+    Args:
+        first: For each number of copies, their leaves from before the collate function saw any other row.
+    """
+
+    rows: Sequence[Any]
+    first: dict[int, dict[Path, Any]]
+
+
+class Collator(Dataset[Any]):
+    """A data set of draws, which the script's data set and collate function load."""
+
+    def __init__(self, loader: DataLoader[Any], witness: WitnessRows) -> None:
+        self._dataset = loader.dataset
+        self._collate: Callable[[Any], Any] = loader.collate_fn
+        self.witness = witness
+
+    def __getattr__(self, name: str) -> Any:
+        """Show the script's data set to its `worker_init_fn`."""
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._dataset, name)
+
+    def read(self, indices: Sequence[int]) -> list[Any]:
+        """Return some rows. Each is read alone, since a data set may pad the rows that it gives together."""
+        return [self._dataset[each] for each in indices]
+
+    @staticmethod
+    def repeat(rows: Sequence[Any], copies: int) -> list[Any]:
+        """Return the rows of a person's batch."""
+        return list(rows) * (copies if len(rows) == 1 else 1)
+
+    def collate_leaves(self, rows: Sequence[Any]) -> dict[Path, Any]:
+        """Return the leaves of the batch of some rows."""
+        return dict(walk(self._collate(_copy_containers(rows))))
+
+    def collate_witness(self, copies: int) -> dict[Path, Any]:
+        """Return the leaves of the witness, always with the same random numbers."""
+        with seed_all_temporarily(0):
+            leaves = self.collate_leaves(self.repeat(self.witness.rows, copies))
+        return {path: each.clone() if isinstance(each, Tensor) else each for path, each in leaves.items()}
+
+    def __getitem__(self, draw: Any) -> tuple[Any, list[Group], dict[Path, Any]]:
+        indices = [row for each in draw.rows for row in each]
+        with draw_secretly(torch.device("cpu")):
+            wanted = list(dict.fromkeys([*indices, *draw.shown]))
+            rows = dict(zip(wanted, self.read(wanted), strict=True))
+            shown = [rows[each] for each in draw.shown]
+            if self._collate is not default_collate:
+                groups = self._collate_each(draw, rows)
+                shown = self._collate(_copy_containers(shown))
+            else:
+                shown = default_collate(shown)
+                stacked = shown if indices == draw.shown or not indices else default_collate([rows[i] for i in indices])
+                leaves = dict(walk(stacked))
+                are_tensors = all(isinstance(each, Tensor) for each in leaves.values())
+                groups = self._cut(draw, leaves) if are_tensors else self._collate_each(draw, rows)
+        return shown, groups, self.collate_witness(draw.copies)
+
+    def load(self, draw: Draw) -> Batch:
+        """Load a draw in this process."""
+        return Batch(draw, *self[draw], self)
+
+    @staticmethod
+    def _cut(draw: Draw, stacked: dict[Path, Tensor]) -> list[Group]:
+        """Return the groups of rows that PyTorch's own collate function has stacked, which changes none of them."""
+        counts = np.fromiter(map(len, draw.rows), np.int64, len(draw.rows))
+        starts = np.cumsum(counts) - counts
+        groups = []
+        for count in np.unique(counts).tolist():
+            offsets = np.array(Collator.repeat(range(count), draw.copies))
+            places = torch.from_numpy(starts[counts == count, None] + offsets)
+            tensors = {path: each[places] for path, each in stacked.items()}
+            groups.append(Group(draw.people[counts == count], len(offsets), tensors, ()))
+        return groups
+
+    def _collate_each(self, draw: Draw, rows: dict[int, Any]) -> list[Group]:
+        alike = defaultdict(list)
+        for person, indices in zip(draw.people.tolist(), draw.rows, strict=True):
+            own = self.repeat([rows[each] for each in indices], draw.copies)
+            leaves = self.collate_leaves(own)
+            shapes = tuple((path, each.shape, each.dtype) for path, each in leaves.items() if isinstance(each, Tensor))
+            alike[len(own), shapes].append((person, leaves))
+        groups = []
+        for (count, shapes), members in alike.items():
+            tensors = {path: torch.stack([leaves.pop(path) for _, leaves in members]) for path, *_ in shapes}
+            people, others = zip(*members, strict=True)
+            groups.append(Group(np.array(people), count, tensors, others))
+        return groups
 
 
 def read_batch_size(loader: Any, rows: int) -> int:
     """Return the batch size of a loader whose batches can be drawn anew, or raise a `QuorateError`."""
-    if not has_indices(loader) or not loader.batch_size or not loader.in_order:
+    if type(loader).__iter__ is not DataLoader.__iter__ or not has_indices(loader) or not loader.batch_size:
         raise QuorateError(
             f"with `privacy`, Quorate draws the batches, but it can't choose the rows of this"
             f" `{type(loader).__name__}`",
@@ -49,26 +226,54 @@ def read_batch_size(loader: Any, rows: int) -> int:
     return int(loader.batch_size)
 
 
-def draw_batches(loader: DataLoader[Any], people: Sequence[int], rate: float) -> Iterator[tuple[Draw, Any]]:
-    """Yield batches without end, in each of which each person is with a probability.
+def _keep(loaded: Any) -> Any:
+    return loaded
+
+
+class Sampler:
+    """Draws the batches of one run, in each of which each person is with the same probability.
 
     Args:
         people: The number of each row's person, counted from 0.
+        get_copies: Returns `Draw.copies`.
     """
-    owners = np.asarray(people)
-    count = int(owners.max()) + 1
-    draws: deque[Draw] = deque()  # a loader's processes load ahead
 
-    def list_rows() -> Iterator[list[int]]:
-        while True:
-            # Sampling lowers epsilon only while it is secret, so the script's seed must not decide it.
-            is_drawn = uniform(count, os.urandom) <= rate
-            rows = np.flatnonzero(is_drawn[owners])
-            is_empty = not len(rows)
-            if is_empty:
-                rows = np.array([secrets.randbelow(len(owners))])
-            draws.append(Draw(torch.from_numpy(np.unique(owners[rows], return_inverse=True)[1]), is_empty))
-            yield rows.tolist()
+    def __init__(self, people: Sequence[int], get_copies: Callable[[], int]) -> None:
+        self._rows: list[list[int]] = [[] for _ in range(max(people) + 1)]
+        for row, person in enumerate(people):
+            self._rows[person].append(row)
+        self._count = len(people)
+        self._get_copies = get_copies
+        self._witness: WitnessRows | None = None
 
-    for batch in load_in_order(loader, list_rows(), secrets.randbits(32)):
-        yield draws.popleft(), batch
+    def _draw(self, rate: float, is_first: bool) -> Draw:
+        # Sampling lowers epsilon only while it is secret, so the script's seed must not decide it.
+        people = np.flatnonzero(uniform(len(self._rows), os.urandom) <= rate)
+        rows = [self._rows[each] for each in people.tolist()]
+        shown = [row for each in rows for row in each]
+        # The run keeps the numbers of its first loss, so these must not depend on how many rows were drawn.
+        size = max(_FEWEST_SHOWN, round(rate * self._count) if is_first else len(shown))
+        shown = shown[:size] + [secrets.randbelow(self._count) for _ in range(size - len(shown))]
+        return Draw(people, rows, shown, self._get_copies())
+
+    def draw(self, loader: DataLoader[Any], rate: float) -> Iterator[Batch]:
+        """Yield batches without end."""
+        is_first = self._witness is None
+        self._witness = self._witness or WitnessRows([loader.dataset[each] for each in self._rows[0]], {})
+        collator = Collator(loader, self._witness)
+        if is_first:
+            self._witness.first.update({copies: collator.collate_witness(copies) for copies in (1, 2)})
+        draws: list[Draw] = []  # a loader's processes load ahead
+
+        def list_draws() -> Iterator[Draw]:
+            draws.append(self._draw(rate, is_first))
+            while True:
+                yield draws[-1]
+                draws.append(self._draw(rate, is_first=False))
+
+        names = ("num_workers", "timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor")
+        options = {name: getattr(loader, name) for name in names}
+        generator = torch.Generator().manual_seed(secrets.randbits(63))
+        own = DataLoader(collator, None, sampler=list_draws(), collate_fn=_keep, generator=generator, **options)
+        for shown, groups, witness in own:
+            yield Batch(draws.pop(0), shown, groups, witness, collator)

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import os
+from math import sqrt
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
-from quorate.privacy.differential.randomness import normal
+from quorate.privacy.secure_aggregation.common.masks import add_mask
 
 
 def draw_noise(entries: int, deviation: float) -> NDArray[np.float64]:
-    """Return Gaussian noise (entries,) from the system's generator, so that no seed and no restart repeats it."""
-    return normal(entries, os.urandom) * deviation
+    """Return Gaussian noise (entries,) of at most 8.3 deviations, which no seed and no restart repeats.
+
+    AES stretches a new key from the system's generator, which is many times slower.
+    """
+    words = torch.zeros(entries, dtype=torch.int64, device="cpu")
+    add_mask((words,), os.urandom(32))
+    odd = words.bitwise_right_shift_(10).bitwise_or_(1)  # between -2^53 and 2^53, so float64 holds them exactly
+    return odd.double().mul_(2.0**-53).erfinv_().mul_(sqrt(2) * deviation).numpy()

@@ -44,16 +44,17 @@ class BackwardPass:
         if wanted:
             self._run(*options, wanted, **self._kwargs)
 
-    def list_nodes(self) -> list[Node]:
-        """Return the nodes of its graph; that of a leaf has it as `variable`."""
-        nodes = [get_gradient_edge(each).node for each in self.losses if each.requires_grad]
-        seen = set(nodes)
-        for node in nodes:
-            for each, _ in node.next_functions:
-                if each is not None and each not in seen:
-                    seen.add(each)
-                    nodes.append(each)
-        return nodes
+
+def list_nodes(losses: Sequence[Tensor]) -> list[Node]:
+    """Return the nodes of some losses' graph; that of a leaf has it as `variable`."""
+    nodes = [get_gradient_edge(each).node for each in losses if each.requires_grad]
+    seen = set(nodes)
+    for node in nodes:
+        for each, _ in node.next_functions:
+            if each is not None and each not in seen:
+                seen.add(each)
+                nodes.append(each)
+    return nodes
 
 
 Handler = Callable[[BackwardPass], None]

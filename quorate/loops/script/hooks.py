@@ -21,7 +21,8 @@ The end of the loop undoes these changes, except those that are said to stay:
 - the class `Module`: `_call_impl`, from `eval()` to the next forward pass.
 - while parties share gradients: `forward` of BatchNorm layers; the function of `torch.autograd` that runs a backward
   pass; during a micro-batch's pass, a hook on each parameter.
-- with `privacy`, from a drawn batch to its step: Opacus's hooks and attributes on layers and parameters; `inplace`.
+- with `privacy`: a mode of torch functions; from a drawn batch to its `backward()`, Python's `len`; during that call,
+  the attributes of modules.
 - `torch.distributed.checkpoint`: `set_up_planner` of its default planners, and the functions that create and load an
   optimizer's state. These stay, and those for loading are changed by `import quorate`.
 - in a federation: counters of schedulers and seeds of samplers, which stay; `GradScaler.step`; after the run's end,

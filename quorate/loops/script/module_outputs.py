@@ -6,7 +6,7 @@ script whose inputs change, as with a recurrent state, loses time, but gets no w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -35,6 +35,9 @@ _OTHER_INPUTS = (
     " `DataLoader` nor from the global random generators"
 )
 _OUTERMOST: ContextVar[ModuleOutputs | None] = ContextVar("module outputs", default=None)
+Enclosure = Callable[[nn.Module, Sequence[Any], Mapping[str, Any], Callable[[], Any]], Any]
+"""Takes a module, the arguments of its call, and a function that makes the call; returns the output."""
+_ENCLOSURE: ContextVar[Enclosure | None] = ContextVar("enclosure of module calls", default=None)
 
 
 def _intercept_module(call: Callable[..., Any]) -> Callable[..., Any]:
@@ -42,11 +45,20 @@ def _intercept_module(call: Callable[..., Any]) -> Callable[..., Any]:
         # A silent DDP wrapper computes nothing, but all processes must run its hooks equally often.
         if torch.compiler.is_compiling() or isinstance(module, DistributedDataParallel):
             return call(module, *args, **kwargs)
+        if (enclose := _ENCLOSURE.get()) is not None:
+            return enclose(module, args, kwargs, partial(call_within, module, args, kwargs))
         outputs = _OUTERMOST.get()
         if outputs is None or internals.get_backward_pass_id() != -1:
             return call(module, *args, **kwargs)
-        with _pass_calls():
+        with pass_calls():
             return outputs.call_module(module, (args, kwargs), partial(call, module, *args, **kwargs))
+
+    def call_within(module: nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        token = _ENCLOSURE.set(None)
+        try:
+            return call_module(module, *args, **kwargs)
+        finally:
+            _ENCLOSURE.reset(token)
 
     return call_module
 
@@ -56,18 +68,21 @@ def _intercept_loader(load: Callable[[Any], Any]) -> Callable[[Any], Any]:
         outputs = _OUTERMOST.get()
         if outputs is None or not outputs.is_open:
             return load(iterator)
-        with _pass_calls():
+        with pass_calls():
             return outputs.replace_batch(iterator, load(iterator))
 
     return load_batch
 
 
 @contextmanager
-def _pass_calls() -> Iterator[None]:
+def pass_calls() -> Iterator[None]:
+    """Make all calls within this context as they are."""
     token = _OUTERMOST.set(None)
+    enclosure = _ENCLOSURE.set(None)
     try:
         yield
     finally:
+        _ENCLOSURE.reset(enclosure)
         _OUTERMOST.reset(token)
 
 
@@ -75,6 +90,17 @@ _PATCHES = (
     SharedPatch(nn.Module, "__call__", _intercept_module),
     SharedPatch(internals.LoaderIterator, "__next__", _intercept_loader),
 )
+
+
+@contextmanager
+def enclose_calls(enclose: Enclosure) -> Iterator[None]:
+    """Pass this thread's outermost calls of modules to a function within this context."""
+    with _PATCHES[0].apply():
+        _ENCLOSURE.set(enclose)
+        try:
+            yield
+        finally:
+            _ENCLOSURE.set(None)
 
 
 def _count_writes(value: Any) -> list[int]:

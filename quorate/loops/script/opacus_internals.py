@@ -11,9 +11,3 @@ def get_wrapped_module(wrapper: Any) -> Any:
     """Return the model within a `GradSampleModule`."""
     require_attributes("opacus", wrapper, "_module")
     return wrapper._module
-
-
-def count_open_passes(parameter: Any) -> int:
-    """Return the forward passes through a watched parameter that no backward pass has followed."""
-    require_attributes("opacus", parameter, "_forward_counter")
-    return int(parameter._forward_counter)

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from quorate.core.global_generators import RandomState
-from quorate.loops.script.backward import BackwardPass, handle_backward
+from quorate.loops.script.backward import BackwardPass, handle_backward, list_nodes
 from quorate.loops.script.module_outputs import ModuleOutputs
 from quorate.loops.script.stand_ins import release_graph
 from quorate.loops.script.values import copy_value
@@ -121,7 +121,7 @@ class Repeats:
         if role.is_real and not role.postpones:
             backward.run()
             return
-        nodes = backward.list_nodes()
+        nodes = list_nodes(backward.losses)
         leaves = self._list_other_leaves(nodes)
         if not role.is_real:
             backward.run_for(leaves)

@@ -21,7 +21,7 @@ _SCALARS = (int, float, complex, str, bytes, np.generic, torch.device, range)
 _WHOLE = (Tensor, np.ndarray, torch.nn.Module, type, ModuleType, Enum, Optimizer, DataLoader, Dataset)
 
 
-def _list_parts(value: Any) -> Iterable[tuple[Any, Any]] | None:
+def list_parts(value: Any) -> Iterable[tuple[Any, Any]] | None:
     """Return the entries or attributes of a value, each after its key; None if it has none that are data."""
     if isinstance(value, tuple | list):
         return enumerate(value)
@@ -34,7 +34,7 @@ def _list_parts(value: Any) -> Iterable[tuple[Any, Any]] | None:
 
 def list_leaves(value: Any, depth: int = 0) -> Iterator[Any]:
     """Yield the classes, keys and innermost parts of a value, which together describe it."""
-    parts = _list_parts(value) if depth < _DEEPEST else None
+    parts = list_parts(value) if depth < _DEEPEST else None
     if not parts:
         yield type(value) if isinstance(value, dict) else value
         return
@@ -50,7 +50,7 @@ def map_tensors(function: Callable[[Tensor], Tensor], value: Any, depth: int = 0
         return function(value)
     if isinstance(value, np.ndarray):
         return value.copy()
-    parts = _list_parts(value) if depth < _DEEPEST else None
+    parts = list_parts(value) if depth < _DEEPEST else None
     is_container = isinstance(value, tuple | list | dict)
     if parts is None or not (is_container or any(isinstance(each, Tensor) for each in list_leaves(value, depth))):
         return value

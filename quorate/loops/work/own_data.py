@@ -9,7 +9,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from quorate.core.errors import QuorateError
-from quorate.loops.parties.party import Party
+from quorate.loops.parties.party import Party, Sampler
 from quorate.loops.script.epoch_count import count_epochs
 from quorate.loops.script.same_data import is_split
 from quorate.loops.script.script_objects import find_length
@@ -44,8 +44,9 @@ class OwnItems:
 
     are_counts = False
 
-    def __init__(self, laps: Laps, length: int) -> None:
+    def __init__(self, laps: Laps, length: int, sampler: Sampler | None = None) -> None:
         self._laps = laps
+        self._sampler = sampler
         self.length = length
         self.last_reachable = length - 1
 
@@ -53,6 +54,8 @@ class OwnItems:
         """Return the party's next item; raise `StopIteration` at the end."""
         if position >= self.length:
             raise StopIteration
+        if self._sampler is not None:
+            self._sampler.note_place(is_last=position + 1 == self.length)
         return next(self._laps)
 
     def reach(self, position: int) -> None:
@@ -123,7 +126,6 @@ class OwnPasses:
             drawn: Iterable[Any] = ()
             if sampler is not None:
                 items = self.count_items(iterable)
-                epochs = self._epochs or count_epochs()
-                drawn = sampler.draw(iterable, items, steps or (epochs and epochs * items))
+                drawn = sampler.draw(iterable, items, steps, self._epochs or count_epochs())
             self._laps = Laps(iterable, drawn)
-        return OwnItems(self._laps, length or self.count_items(iterable))
+        return OwnItems(self._laps, length or self.count_items(iterable), sampler)

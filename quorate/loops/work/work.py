@@ -233,6 +233,11 @@ class Work:
         """Whether a pass is longer than this party's data."""
         return self._own is not None
 
+    @property
+    def draws_batches(self) -> bool:
+        """Whether a `Sampler` chooses the rows of each batch."""
+        return self._party.sampler is not None
+
     def count_items(self, iterable: Any) -> int:
         """Return the length of a pass over an iterable; a party's first call waits for the others'."""
         length = len(iterable)

@@ -16,7 +16,6 @@ from torch import Tensor
 
 from quorate.core.digests import tensor_digest
 from quorate.core.errors import RunError
-from quorate.core.extras import require
 from quorate.loops.federation.member.home import open_account
 from quorate.loops.federation.member.invitation import Invitation
 from quorate.loops.federation.parties.worker import PartyWorker
@@ -26,6 +25,7 @@ from quorate.loops.federation.worker.party import FederatedParty, Spending
 from quorate.loops.parties.sums import Summed
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
 from quorate.loops.privacy.payments import Payments
+from quorate.loops.privacy.training import PrivateTraining, require_possible
 from quorate.loops.script_warnings import warn_in_script
 from quorate.programs.rounds.messages import Noise
 
@@ -41,19 +41,16 @@ class PrivateParty(FederatedParty):
 
     def prepare(self, invitation: Invitation, stack: ExitStack) -> None:
         """Refuse a script that can't keep the guarantee, and open the ledger."""
-        require("runs with `privacy`", "opacus")
-        from quorate.loops.privacy.training import PrivateTraining, require_possible
-
         script = self._script
         connection = self._connection
         has_scaler = any(each.is_enabled() for each in self.gradients.sharing.scalers)
-        require_possible(script.model, script.optimizers, self._team.size, has_scaler)
+        require_possible(script.optimizers, self._team.size, has_scaler)
         account = open_account(self._privacy, invitation, stack)
         trained = list(connection.parts.trained.values())
         self._payments = Payments(self._privacy, self.party, account)
         assert self.validator.noise is not None
         self.validator.noise.payments = self._payments
-        self._training = PrivateTraining(self._privacy, self.party, self, self._payments, script.model, trained, stack)
+        self._training = PrivateTraining(self._privacy, self.party, self, self._payments, trained, stack)
         self.party.sampler = self._training
         if any(each.request.privacy is None for each in RESULTS.get(invitation.identity.name, ())):
             warn_in_script(
