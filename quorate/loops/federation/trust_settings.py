@@ -10,11 +10,10 @@ from quorate.core.settings import AuditorSettings
 from quorate.core.terminal import escape_line
 from quorate.exchange.aggregators import Aggregator
 from quorate.exchange.aggregators.common.properties import is_mean
-from quorate.loops.privacy.guarantee import Guarantee
+from quorate.loops.privacy.guarantee import Guarantee, count_honest
 from quorate.programs.rounds.method import Weighting
 
 FEWEST_SUMMED = 3
-_UNMASKING_HOLDERS = 3  # who can read each term if they collude with the server
 UNMASKED = "secure_aggregation=False"
 OR_UNMASKED = f"; or pass {UNMASKED} on all workers, which lets the server read each one's updates"
 """Ends the hint for a script that can't work under masks."""
@@ -105,13 +104,6 @@ def _require_valid_privacy(settings: _Settings, privacy: Guarantee) -> None:
     privacy.require_honest_party(settings.workers)
 
 
-def count_honest(privacy: Guarantee, terms: int) -> int:
-    """Return how many parties' noise in a masked sum stays hidden from the server and those that collude with it."""
-    if privacy.colluding >= _UNMASKING_HOLDERS:
-        return 1
-    return max(1, terms - privacy.colluding)
-
-
 def _require_valid_masks(settings: _Settings) -> None:
     if settings.workers < FEWEST_SUMMED or (settings.members is not None and len(settings.members) < settings.workers):
         raise RecipeError(
@@ -161,7 +153,7 @@ def list_uncovered(settings: _Settings, privacy: Guarantee) -> list[str]:
 
 
 def _describe_privacy(settings: _Settings, privacy: Guarantee) -> list[str]:
-    honest = count_honest(privacy, settings.workers)
+    honest = count_honest(privacy.colluding, settings.workers)
     share = "the whole noise" if honest == 1 else f"1/{honest} of the noise's variance"
     return [
         f"differential privacy: {privacy.describe()}. Each party adds {share}, and no logged value leaves it",

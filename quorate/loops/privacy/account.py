@@ -2,111 +2,129 @@
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
-from functools import partial
+from collections.abc import Mapping
+from decimal import ROUND_CEILING, Context
+from functools import cache
 from math import ceil, e, expm1, sqrt
-from pathlib import Path
 
 from quorate.core.errors import RunError
+from quorate.core.files import quote_path
 from quorate.loops.privacy.guarantee import Guarantee
+from quorate.loops.privacy.party_ledger import PartyLedger, Purpose, Sharing
 from quorate.privacy.differential import accounting
 from quorate.privacy.differential.accounting import Release
-from quorate.privacy.differential.ledger import Charge, Ledger
 
 _PREPARATION = 0.1  # of the inverse variance that epsilon allows; the training then needs 5 % more noise
 _LEAST_REST = 0.02  # of epsilon; it would need fifty times the noise
 _WASTE = 2.0  # times the least possible noise, from which on a batch is too small
-_STEP = 1.01  # between two noise multipliers that are tried
-_PEOPLE = "/people"
+
+Releases = Mapping[Release, float]
 
 
 class Account:
-    """A party's open ledger. A charge is on the disk before the noisy sum that it pays for leaves the party.
-
-    Args:
-        name: That of the party.
-        stack: Closes the ledger.
+    """A party's ledger under a guarantee. A charge is on the disk before the noisy sum that it pays for leaves.
 
     Raises:
-        QuorateError: If the ledger is damaged or in use, or its epsilon is for another unit.
+        QuorateError: If the ledger's epsilon is for another unit, or its officer demands a stronger guarantee.
     """
 
-    def __init__(self, path: Path, name: str, settings: Guarantee, stack: ExitStack) -> None:
-        self.path = path
+    def __init__(self, ledger: PartyLedger, settings: Guarantee) -> None:
+        self.ledger = ledger
+        self.path = ledger.path
         self._settings = settings
-        self._ledger = stack.enter_context(Ledger(path))
-        self._run = secrets.token_hex(8)  # so that no charge is taken for the repetition of an earlier one
-        self._charges = 0
-        self._client = name + _PEOPLE if settings.has_people else name
-        other = name if settings.has_people else name + _PEOPLE
-        if self._ledger.spent_releases(other, "example"):
+        self.limit = settings.epsilon
+        """The script's `epsilon`, or the officer's limit if that is lower."""
+        require_unit(ledger, settings.has_people)
+        if ledger.limit is not None:
+            self._require_officers_terms(ledger.limit)
+            self.limit = min(self.limit, ledger.limit.epsilon)
+
+    def _require_officers_terms(self, limit: Guarantee) -> None:
+        settings = self._settings
+        weaker = {
+            f"delta={limit.delta:g}": settings.delta > limit.delta,
+            f"colluding={limit.colluding}": settings.colluding < limit.colluding,
+            'people=table["patient"]': limit.has_people and not settings.has_people,
+        }
+        if any(weaker.values()):
             raise RunError(
-                f"`{path}` has recorded runs {'without' if settings.has_people else 'with'} `people`, whose epsilon"
-                f" does not hold for each {settings.unit}",
-                "declare `people` as in those runs; if the data are new, name another file as `ledger`",
+                f"the ledger `{self.path}` has the limit of {limit.describe()}, but this run has {settings.describe()}",
+                f"give all parties {', '.join(each for each in weaker if weaker[each])}",
             )
 
-    def _get_releases(self) -> dict[Release, float]:
-        return self._ledger.spent_releases(self._client, "example")
+    def _get_releases(self) -> Releases:
+        return self.ledger.sum_releases(self._settings.colluding)
 
     def compute_epsilon(self) -> float:
         """Return the epsilon of all that the ledger has recorded."""
-        return accounting.epsilon(self._get_releases(), self._settings.delta)
+        return accounting.bound_epsilon(self._get_releases(), self._settings.delta)
 
-    def describe(self, is_quick: bool = False) -> str:
-        """Return that in words; a quick value may be slightly too high, and is only for a run within its limit."""
-        settings = self._settings
-        if is_quick:
-            spent = min(settings.epsilon, accounting._estimate_epsilon(self._get_releases(), settings.delta))
-        else:
-            spent = self.compute_epsilon()
-        return f"this party has spent epsilon {spent:.3g} of {settings.epsilon:g}"
+    def describe(self) -> str:
+        """Return that in words."""
+        whose = ", its officer's limit" if self.limit < self._settings.epsilon else ""
+        return f"this party has spent epsilon {format_epsilon(self.compute_epsilon())} of {self.limit:g}{whose}"
 
     def make_refusal(self, what: str) -> RunError:
         """Return the error for something that does not fit into a party's budget."""
+        remedy = "raise `epsilon` at all parties, since it limits all runs on these data together"
+        if self.ledger.limit is not None and self.ledger.limit.epsilon == self.limit:
+            remedy = f"only the officer may raise the limit: quorate ledger {quote_path(self.path)} --limit EPSILON"
         return RunError(
             f"too little of `epsilon` is left for {what}: {self.describe()}, by its ledger `{self.path}`",
-            "raise `epsilon` at all parties, since it limits all runs on these data together; if the data are new,"
-            " name another file as `ledger`",
+            f"{remedy}; if the rows are of other people, name another file as `ledger`",
         )
 
-    def choose_noise(self, release: Release, times: int, reserve: Mapping[Release, float]) -> float | None:
-        """Return the noise multiplier with which some releases spend the rest; None if next to nothing is left."""
+    def choose_noise(self, release: Release, times: int, reserve: Releases, prepared: Releases) -> float | None:
+        """Return the noise multiplier with which some releases spend the run's share; None if next to nothing is left.
+
+        Args:
+            reserve: What must still fit afterwards.
+            prepared: What this run has spent before, which is part of its share.
+        """
         settings = self._settings
-        spent = accounting.total(self._get_releases(), reserve)
-        if spent and accounting._estimate_epsilon(spent, settings.delta) > (1 - _LEAST_REST) * settings.epsilon:
+        if self.compute_epsilon() > (1 - _LEAST_REST) * self.limit:
             return None
+        spent = accounting.total(self._get_releases(), reserve)
+        noise = accounting.find_noise(spent, release, times, settings.delta, self.limit)
+        if settings.share == 1 or noise is None:
+            return noise
+        others = {each: count / settings.share for each, count in accounting.total(prepared, reserve).items()}
+        of_share = accounting.find_noise(others, release, times / settings.share, settings.delta, self.limit)
+        return None if of_share is None else max(noise, of_share)
 
-        def fits(compute: Callable[[dict[Release, float], float], float], noise: float) -> bool:
-            planned = accounting.total(spent, {release._replace(noise_multiplier=noise): times})
-            return compute(planned, settings.delta) <= settings.epsilon
-
-        # Each exact value takes about a second, so an upper bound does most of the search.
-        noise = accounting._search_noise(partial(fits, accounting._estimate_epsilon))
-        while fits(accounting.epsilon, noise / _STEP):
-            noise /= _STEP
-        return noise
-
-    def count_possible(self, release: Release, most: int, reserve: Mapping[Release, float] | None = None) -> int:
-        """Return how many of some releases fit into the rest."""
-        settings = self._settings
+    def count_possible(self, release: Release, most: int, reserve: Releases | None = None) -> int:
+        """Return how many of some releases fit into the rest, beside a reserve."""
         spent = accounting.total(self._get_releases(), reserve or {})
-        if accounting.epsilon(accounting.total(spent, {release: most}), settings.delta) <= settings.epsilon:
+        delta = self._settings.delta
+        if accounting.bound_epsilon(accounting.total(spent, {release: most}), delta) <= self.limit:
             return most
-        return accounting.possible_repetitions(spent, {release: 1}, most, settings.delta, settings.epsilon)
+        return accounting.possible_repetitions(spent, {release: 1}, most, delta, self.limit, accounting.bound_epsilon)
 
-    def charge(self, release: Release) -> None:
-        """Record a release, and return once that is on the disk."""
-        self._ledger.begin(self._run, [self._client])
-        self._ledger.charge(self._run, self._charges, 0, [Charge(release, (self._client,), unit="example")])
-        self._charges += 1
+    def charge(self, release: Release, parties: int | None = None, purpose: Purpose = "preparation") -> None:
+        """Record a release whose noise some parties share, and return once that is on the disk."""
+        self.ledger.charge(purpose, release, Sharing(parties, self._settings.colluding), self._settings.has_people)
 
 
+def require_unit(ledger: PartyLedger, has_people: bool) -> None:
+    """Raise a `RunError` if a ledger has runs that protect each row, where a new one protects each person, or so."""
+    if any(each.has_people != has_people for each in ledger.entries):
+        raise RunError(
+            f"`{ledger.path}` has recorded runs {'without' if has_people else 'with'} `people`, whose epsilon does not"
+            f" hold for each {'person' if has_people else 'row'}",
+            "declare `people` as in those runs; if the rows are of other people, name another file as `ledger`",
+        )
+
+
+def format_epsilon(epsilon: float) -> str:
+    """Return an epsilon with three digits, rounded up."""
+    return f"{float(Context(3, ROUND_CEILING).create_decimal(repr(epsilon))):g}"
+
+
+@cache
 def find_least_noise(settings: Guarantee) -> float:
-    """Return the noise multiplier of a single sum over all rows that spends the whole epsilon."""
-    return float(accounting.import_accounting().get_sigma_gaussian(settings.epsilon, settings.delta))
+    """Return the noise multiplier of a single sum over all rows that spends the run's whole share of epsilon."""
+    whole = float(accounting.import_accounting().get_sigma_gaussian(settings.epsilon, settings.delta))
+    return whole / sqrt(settings.share)
 
 
 def choose_preparation_noise(settings: Guarantee) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Hashable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -16,7 +16,9 @@ _EXAMPLES = {
     "delta": "a probability below 1 / the number of people, as in delta=1e-5",
     "max_grad_norm": "a positive number, as in max_grad_norm=1.0",
     "colluding": "a number of parties, as in colluding=1",
+    "share": "a part of the budget, above 0 and at most 1, as in share=0.2",
 }
+_UNMASKING_HOLDERS = 3  # who can read each term if they collude with the server
 EXAMPLE = "privacy=quorate.DifferentialPrivacy(epsilon=3, delta=1e-5)"
 
 
@@ -25,11 +27,15 @@ class Guarantee(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 
+    LIMIT: ClassVar = ("epsilon", "delta", "colluding", "has_people")
+    """The fields of an officer's limit."""
+
     epsilon: Annotated[float, Field(gt=0)]
     delta: Annotated[float, Field(gt=0, lt=1)]
     max_grad_norm: Annotated[float, Field(gt=0)] = 1.0
     colluding: Annotated[int, Field(ge=0)] = 1
     has_people: bool = False
+    share: Annotated[float, Field(gt=0, le=1)] = 1.0
 
     @property
     def unit(self) -> str:
@@ -52,24 +58,42 @@ class Guarantee(BaseModel):
         """Return what the guarantee does not cover."""
         counted = "rows and people" if self.has_people else "rows"
         return [
-            "the held-out rows on which the model is judged, and the choice of a model by them",
-            f"the total number of {counted}",
+            f"the total number of training {counted}",
             "the initial weights, the learning rates, and the time that steps take",
-            "inputs that the script itself computes from several rows, such as differences to its own means",
+            "inputs or predictions that the script computes from several rows, such as differences to its own means",
             "a person's rows at other parties" if self.has_people else "a person's other rows",
         ]
+
+
+def make_guarantee(**given: Any) -> Guarantee:
+    """Return a guarantee, or raise a `RecipeError` that names the wrong value."""
+    try:
+        return Guarantee.model_validate(given)
+    except ValidationError as error:
+        name = str(error.errors()[0]["loc"][0])
+        raise RecipeError(f"`{name}` is {given[name]!r:.60}", _EXAMPLES[name]) from None
+
+
+def count_honest(colluding: int, terms: int) -> int:
+    """Return how many parties' noise in a masked sum stays hidden from the server and those that collude with it."""
+    if colluding >= _UNMASKING_HOLDERS:
+        return 1
+    return max(1, terms - colluding)
 
 
 class DifferentialPrivacy:
     """The guarantee of parties that train together; pass it as `privacy=` to `prepare_columns` and `distributed`.
 
     The parties then run DP-SGD on their pooled rows. In each step, `split_work` draws each row with the probability
-    batch size / rows of all parties. Opacus clips each row's gradient, and each party adds its share of the noise under
-    the masks of secure aggregation. Quorate chooses the noise so that the whole training spends `epsilon`.
+    batch size / rows of all parties. Each row's gradient is computed alone and clipped, and each party adds its share
+    of the noise under the masks of secure aggregation. Quorate chooses the noise so that the whole training, with its
+    validations, spends `epsilon`.
 
     Args:
         epsilon: The limit for all that a party's ledger has recorded: the preparation, this run, and earlier runs.
+            If the ledger has a lower limit of the party's officer, that one holds.
         delta: The delta of (epsilon, delta)-differential privacy; it should be below 1 / the number of people.
+        share: The part of that budget which this run may spend. With 0.2, five such runs fit, as for tuning.
         epochs: The passes over the loader. None takes them from `steps=`, or from the `range` around the loop.
         max_grad_norm: The norm to which the gradient of each row, or of each person, is clipped.
         colluding: The number of parties that may tell the server their noise. The noise of the others suffices.
@@ -77,8 +101,8 @@ class DifferentialPrivacy:
             numbers. A person's rows are then drawn and clipped together, and the guarantee holds for each person.
         changing_loss: Whether the loss may change from step to step, as with a scheduled weight. Set it only if no such
             change depends on the training rows.
-        ledger: The file in which this party records what it has spent. None: `privacy.jsonl` in the folder `NAME-home`
-            beside its invitation `NAME.json`.
+        ledger: The file in which this party records what it has spent. None: the one that its invitation `NAME.json`
+            has used before, or else `privacy.jsonl` in the folder `NAME-home` beside it.
 
     Raises:
         RecipeError: If a value is out of range.
@@ -93,6 +117,7 @@ class DifferentialPrivacy:
         epsilon: float,
         delta: float,
         *,
+        share: float = 1.0,
         epochs: int | None = None,
         max_grad_norm: float = 1.0,
         colluding: int = 1,
@@ -101,11 +126,7 @@ class DifferentialPrivacy:
         ledger: str | os.PathLike[str] | None = None,
     ) -> None:
         given = {"epsilon": epsilon, "delta": delta, "max_grad_norm": max_grad_norm, "colluding": colluding}
-        try:
-            self._settings = Guarantee.model_validate({**given, "has_people": people is not None})
-        except ValidationError as error:
-            name = str(error.errors()[0]["loc"][0])
-            raise RecipeError(f"`{name}` is {given[name]!r:.60}", _EXAMPLES[name]) from None
+        self._settings = make_guarantee(**given, share=share, has_people=people is not None)
         if epochs is not None and (isinstance(epochs, bool) or not isinstance(epochs, int) or epochs < 1):
             raise RecipeError(f"`epochs` is a whole number, at least 1; got {epochs!r:.60}", "epochs=10")
         if not isinstance(changing_loss, bool):

@@ -36,11 +36,28 @@ _FINEST = 4.0  # words in a share's deviation; the rounding then depends on the 
 _LARGEST_WORDS = {16: (1 << 15) - 1, 32: 1 << 23}  # float32 holds these exactly
 
 
+class Roll(NamedTuple):
+    """The parties of the next sum.
+
+    Args:
+        payers: Those that add their gradients and noise.
+        terms: The fewest with which it is opened, and `honest` those of them whose noise stays secret.
+        further_people: Those of the payers that the plan has not counted.
+        model: The digest of the model on which all terms must agree.
+    """
+
+    payers: int
+    terms: int
+    honest: int
+    further_people: int
+    model: str
+
+
 class MaskedSums(Protocol):
     """What noisy gradients need of their transport."""
 
-    def count_terms(self) -> tuple[int, int]:
-        """Return the terms of the next sum, and how many of their parties add noise that stays secret; 0 if none."""
+    def find_roll(self, model: str) -> Roll | None:
+        """Return the parties for gradients of a model, as `describe_model` has named it; None if there is no sum."""
 
     def describe_model(self) -> str:
         """Return a digest of all that the server has sent to bring about the present weights."""
@@ -102,7 +119,7 @@ class NoisyGradients:
 
     Args:
         take: Returns the clipped gradients of the step.
-        pay: Records a step in the ledger; returns False if it does not fit.
+        pay: Records a step in the ledger, given the parties that share its noise; returns False if it does not fit.
     """
 
     are_alike = False
@@ -115,7 +132,7 @@ class NoisyGradients:
         gradients: GradientsView,
         sums: MaskedSums,
         take: Callable[[], Clipped],
-        pay: Callable[[], bool],
+        pay: Callable[[int], bool],
     ) -> None:
         self._party = party
         self._rates = MeanRates(party, optimizer)
@@ -144,20 +161,21 @@ class NoisyGradients:
         self.gradients.finish_writing()
 
     def _find_mean(self, clipped: Clipped, step: int) -> Tensor | None:
-        terms, honest = self._sums.count_terms()
-        if not terms:
+        roll = self._sums.find_roll(clipped.model)
+        if roll is None:
             return None
-        plan = clipped.plan
-        grid = choose_grid(plan, terms, honest)
+        plan = clipped.plan._replace(people=clipped.plan.people + roll.further_people)
+        grid = choose_grid(plan, roll.payers, roll.honest)
         entries = len(clipped.total)
         words = None
-        if self._pay():
+        if self._pay(roll.terms):
             noise = torch.from_numpy(draw_noise(entries, grid.deviation))
             words = clipped.total.add_(noise).div_(grid.spacing).round_()
         # Terms with other noise, or for another model, must not be in one readable sum.
-        subject = digest_of_json([step, clipped.model, plan.release, plan.people, plan.settings.model_dump()])
+        subject = digest_of_json([step, roll.model, plan.release, plan.people, plan.settings.model_dump()])
         numbers = torch.tensor(self._rates.describe(), dtype=torch.float64, device="cpu")
-        summed = self._sums.add_noisy("gradients 0", numbers, words, entries, Noise(terms, grid.bits, subject.hex()))
+        demand = Noise(roll.terms, grid.bits, subject.hex())
+        summed = self._sums.add_noisy("gradients 0", numbers, words, entries, demand)
         if summed.numbers is None or summed.values is None:
             return None
         self._party.note_sum(summed.parties)

@@ -46,6 +46,10 @@ class Release(NamedTuple):
 
 _PLAIN = Release(1.0)
 _INTERVAL, _FINE_TO = 1e-4, 0.5  # of privacy losses, for noise multipliers from 0.5 on
+_COARSEST = 2**-6
+_RESOLUTION = 0.15  # of the standard deviation of a release's privacy loss
+_LEVELS = 384  # the noise multipliers that `find_noise` tries between one and its double
+_MOST_NOISE = 1e6
 _LEAST_NOISE = 0.3  # below, epsilon is meaningless, and slow to compute
 _NO_NOISE = 1e-3  # below, epsilon is in the hundred thousands
 _ORDERS = (2, 3, 4, 5, 6, 8, 10, 12, 16, 24, 32, 64)  # of Renyi divergences; integers are quick to compute
@@ -123,13 +127,68 @@ def _epsilon_by_pld(releases: Mapping[Release, float], delta: float, relation: A
     return float(composed.get_epsilon_for_delta(delta)) if composed is not None else 0.0
 
 
-def _estimate_epsilon(releases: Mapping[Release, float], delta: float) -> float:
-    """Return an upper bound of the epsilon of some Poisson samples, from a grid that takes a tenth of the time."""
+def bound_epsilon(releases: Mapping[Release, float], delta: float) -> float:
+    """Return an upper bound of `epsilon` that is within about 0.3 % of it, and many times faster.
+
+    The distributions are pessimistic on any grid, and their time is inverse to its interval. Rounding adds about
+    interval² / 6 to the variance of each release's privacy loss, so the interval follows the mean variance.
+    """
+    used = normalize_releases(releases)
+    if used.keys() <= {_PLAIN} or _upper_bound(used, delta) == math.inf:
+        return epsilon(used, delta)
+    return _bound_epsilon(tuple(sorted(used.items())), delta)
+
+
+@lru_cache(maxsize=1024)
+def _bound_epsilon(used: tuple[tuple[Release, float], ...], delta: float) -> float:
+    variance = sum(count * _renyi_divergences(release)[0] for release, count in used)  # nearly that of order 2
+    distributions = sum(1 if release == _PLAIN else count for release, count in used)
+    interval = min(_COARSEST, max(_INTERVAL, _RESOLUTION * math.sqrt(variance / distributions)))
     relation = import_accounting().NeighboringRelation.ADD_OR_REMOVE_ONE
-    return _epsilon_by_pld(normalize_releases(releases), delta, relation, 10 * _INTERVAL)
+    return _epsilon_by_pld(dict(used), delta, relation, 2 ** math.floor(math.log2(interval)))
 
 
-@lru_cache(maxsize=16)
+def find_noise(
+    spent: Mapping[Release, float], release: Release, times: float, delta: float, limit: float
+) -> float | None:
+    """Return the least noise multiplier, to 0.2 %, with which `bound_epsilon` stays within a limit; None if none does.
+
+    Args:
+        spent: the releases made so far.
+        release: the release that is repeated; its own noise multiplier is ignored.
+    """
+
+    def find_excess(level: int) -> float:
+        planned = total(spent, {release._replace(noise_multiplier=_to_noise(level)): times})
+        return math.log(max(bound_epsilon(planned, delta), 1e-12) / limit)
+
+    high = 3 * _LEVELS  # large multipliers are quick to try
+    while find_excess(high) > 0:
+        if _to_noise(high) > _MOST_NOISE:
+            return None
+        high += 2 * _LEVELS
+    low = high - _LEVELS
+    while find_excess(low) <= 0:
+        if _to_noise(low) < _LEAST_NOISE:
+            return _to_noise(low)
+        high = low
+        low -= _LEVELS
+    while high - low > 1:  # the logarithm of epsilon is nearly linear in the level
+        above = find_excess(low)
+        guess = low + (high - low) * above / (above - find_excess(high))
+        middle = min(high - 1, max(low + 1, math.floor(guess)))
+        if find_excess(middle) > 0:
+            low = middle
+        else:
+            high = middle
+    return _to_noise(high)
+
+
+def _to_noise(level: int) -> float:
+    return float(f"{2 ** (level / _LEVELS):.4g}")
+
+
+@lru_cache(maxsize=64)
 def _distribution(release: Release, relation: Any, interval: float) -> Any:
     """Return the privacy loss distribution of a release."""
     import_accounting()
@@ -213,17 +272,23 @@ def _renyi_divergences(release: Release) -> Any:
 
 
 def possible_repetitions(
-    spent: Mapping[Release, float], releases: Mapping[Release, float], most: int, delta: float, limit: float
+    spent: Mapping[Release, float],
+    releases: Mapping[Release, float],
+    most: int,
+    delta: float,
+    limit: float,
+    compute: Callable[[Mapping[Release, float], float], float] | None = None,
 ) -> int:
     """Return how many more times releases can be repeated, up to `most`, before epsilon exceeds a limit.
 
     Args:
         spent: the releases made so far.
+        compute: the function for epsilon; None: `epsilon`.
     """
 
     def fits(times: int) -> bool:
         """Return whether epsilon stays within the limit after `times` repetitions."""
-        return epsilon(total(spent, releases, times), delta) <= limit
+        return (compute or epsilon)(total(spent, releases, times), delta) <= limit
 
     low, high = 0, min(4, most)  # `low` fits, unless it is 0
     while fits(high):  # far beyond the limit, distributions are long, and slow to compose

@@ -4,7 +4,7 @@ A charge is written to disk before the data that it pays for are used, so a run 
 never too little. Lines are only appended. The file names clients, rounds and noise, and nothing of their data.
 
 Keys:
-    privacy_ledger: the format version, 1, in the first line.
+    privacy_ledger: the format version: 1 in the first line, and 2 before the first note.
     run: name of a run.
     clients: client names: in a run's first line, all its clients; later, those that are charged, or all if the key is
         missing.
@@ -16,6 +16,7 @@ Keys:
     tree: number of rounds of the training run, if the noise is correlated over them.
     times: number of such uses; 1 if the key is missing.
     copy: an index that distinguishes equal charges of one selection; the first has none.
+    note: the kind of a line that charges nothing; see `quorate.loops.privacy.party_ledger`.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from __future__ import annotations
 import fcntl
 import json
 import math
+import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, BinaryIO, Literal, NamedTuple, get_args
 
 from quorate.core.errors import DataError
 from quorate.core.files import WriteError, sync_descriptor, to_json
@@ -37,6 +40,7 @@ Unit = Literal["client", "example"]
 """The unit of privacy: everything that a client holds, or each of its examples."""
 
 _FORMAT = 1
+_FORMAT_WITH_NOTES = 2
 
 
 class Charge(NamedTuple):
@@ -62,31 +66,30 @@ class Ledger:
     """An open privacy ledger; only one process can have it open at a time.
 
     Args:
-        path: path of the file, which is created if it does not exist.
+        path: path of the file, which is created if it does not exist. Only its owner may read it.
+        is_read_only: whether it is only read, which is also possible while a run has it open.
 
     Raises:
         DataError: if it is damaged, or open in another process.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, is_read_only: bool = False) -> None:
         """Open or create the ledger file, lock it exclusively, and read the recorded privacy charges."""
         self.path = path
+        self._file = _open(path, is_read_only)
         try:
-            self._file = path.open("a+b")
-        except OSError as error:
-            raise WriteError(path, error) from error
-        try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if not is_read_only:
+                fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             self._file.close()
             if not isinstance(error, BlockingIOError):
                 raise DataError(
                     f"the privacy ledger `{path}` can't be locked: {error.strerror}",
-                    "name a `ledger` in [privacy] on a file system that supports locks",
+                    "name a `ledger` on a file system that supports locks",
                 ) from error
             raise DataError(
-                f"another run uses the privacy ledger `{path}`, and both together could exceed `max_epsilon`",
-                "wait until it has ended, or name another `ledger` in [privacy] if the clients' data differ",
+                f"another run uses the privacy ledger `{path}`, and both together could exceed its limit",
+                "wait until it has ended, or name another `ledger` if the data are of other people",
             ) from error
         self._accounts = _Accounts()
         try:
@@ -110,13 +113,31 @@ class Ledger:
         """Number of lines."""
         return len(self._accounts.texts)
 
+    def list_lines(self) -> list[dict[str, Any]]:
+        """Return all lines in their order."""
+        return [json.loads(each) for each in self._accounts.texts]
+
+    def list_clients(self) -> set[str]:
+        """Return the clients of all runs."""
+        return set(self._accounts.runs)
+
+    def add_note(self, kind: str, content: Mapping[str, Any]) -> None:
+        """Write a line that charges nothing."""
+        self._write([{"privacy_ledger": _FORMAT_WITH_NOTES}, {"note": kind, **content}])
+
     def begin(self, run: str, clients: Sequence[str]) -> None:
         """Register the clients of a run; a resumed run keeps its name."""
         if self._accounts.clients.get(run) != tuple(clients):
             self._write([{"run": run, "clients": list(clients)}])
 
     def charge(
-        self, run: str, round: int, draw: int, charges: Iterable[Charge], check: Callable[[], None] = lambda: None
+        self,
+        run: str,
+        round: int,
+        draw: int,
+        charges: Iterable[Charge],
+        check: Callable[[], None] = lambda: None,
+        details: Mapping[str, Any] | None = None,
     ) -> None:
         """Write charges, and return once they are on the disk.
 
@@ -129,8 +150,10 @@ class Ledger:
             draw: index of the selection of clients; a round may need several.
             check: a callback that runs after the charges are counted in memory but before they are written; if it
                 raises, they are rolled back.
+            details: further keys of each line.
         """
         place, lines, seen = {"run": run, "round": round, "draw": draw}, list[dict[str, Any]](), Counter[Charge]()
+        place |= details or {}
         for charge in charges:
             lines.append(place | _to_line(charge) | ({"copy": seen[charge]} if seen[charge] else {}))
             seen[charge] += 1
@@ -191,8 +214,26 @@ class Ledger:
                     f" unknown: {text[:80]!r}",
                     "restore the file from a backup",
                 ) from error
-        if complete < len(content):
+        if complete < len(content) and self._file.writable():
             self._file.truncate(complete)
+
+
+def _open(path: Path, is_read_only: bool) -> BinaryIO:
+    """Open a ledger's file; one that an earlier release has left readable for others becomes private."""
+    if is_read_only:
+        try:
+            return path.open("rb")
+        except OSError as error:
+            raise DataError(f"the privacy ledger `{path}` can't be read: {error.strerror}") from error
+    try:
+        file = open(path, "a+b", opener=lambda name, flags: os.open(name, flags, 0o600))  # noqa: SIM115
+    except OSError as error:
+        raise WriteError(path, error) from error
+    mode = os.fstat(file.fileno()).st_mode
+    if mode & 0o004 and not mode & 0o020:  # a group that may write to it shares it on purpose
+        with suppress(OSError):
+            os.fchmod(file.fileno(), 0o600)
+    return file
 
 
 class _Accounts:
@@ -200,9 +241,9 @@ class _Accounts:
 
     def __init__(self) -> None:
         """Create empty in-memory tables of a privacy ledger's runs, clients and charges."""
-        self.texts: set[str] = set()
+        self.texts: dict[str, None] = {}
         self.clients: dict[str, tuple[str, ...]] = {}
-        self._runs: dict[str, list[str]] = {}
+        self.runs: dict[str, list[str]] = {}
         """The runs of each client."""
         self._own: dict[tuple[str, Unit], dict[Release, float]] = {}
         self.shared: dict[tuple[str, Unit], dict[int, list[Release]]] = {}
@@ -223,16 +264,19 @@ class _Accounts:
             return
         line = json.loads(text)
         if "privacy_ledger" in line:
-            if line["privacy_ledger"] != _FORMAT:
+            if line["privacy_ledger"] not in (_FORMAT, _FORMAT_WITH_NOTES):
                 raise ValueError
+        elif "note" in line:
+            if not isinstance(line["note"], str):
+                raise TypeError
         elif "round" not in line:
             names = self.clients[line["run"]] = tuple(line["clients"])
             for name in names:
-                if line["run"] not in self._runs.setdefault(name, []):
-                    self._runs[name].append(line["run"])
+                if line["run"] not in self.runs.setdefault(name, []):
+                    self.runs[name].append(line["run"])
         else:
-            self._charge(line["run"], int(line["round"]), _from_line(line))
-        self.texts.add(text)
+            self._charge(line["run"], int(line["round"]), parse_charge(line))
+        self.texts[text] = None
 
     def _charge(self, run: str, round: int, charge: Charge) -> None:
         """Record a charge as shared by all clients of the run, as tree noise, or as individual clients' releases."""
@@ -259,7 +303,7 @@ class _Accounts:
         found = normalize_releases(self._own.get((client, unit), {}))
         for (run, noise), taken_part in self.trees.get((client, unit), {}).items():
             _add(found, {Release(noise / sensitivity(taken_part, self._tree_sizes[run])): 1})
-        for run in self._runs.get(client, ()):
+        for run in self.runs.get(client, ()):
             _add(found, self._shared_releases(run, unit))
         return found
 
@@ -270,7 +314,7 @@ class _Accounts:
             if (client, unit) in self._own or (client, unit) in self.trees:
                 alone.append(client)
             else:
-                alike.setdefault(tuple(self._runs.get(client, ())), client)
+                alike.setdefault(tuple(self.runs.get(client, ())), client)
         return [*alone, *alike.values()]
 
     def _shared_releases(self, run: str, unit: Unit) -> Mapping[Release, float]:
@@ -311,7 +355,7 @@ def _to_line(charge: Charge) -> dict[str, Any]:
     return line if charge.clients is None else line | {"clients": list(charge.clients)}
 
 
-def _from_line(line: Mapping[str, Any]) -> Charge:
+def parse_charge(line: Mapping[str, Any]) -> Charge:
     """Parse and validate a ledger line as a `Charge`; raise `ValueError` for invalid values."""
     release = Release(
         float(line["noise_multiplier"]), line.get("sampling", "none"), line.get("drawn", 1), line.get("among", 1)

@@ -131,6 +131,8 @@ class ServerAverager:
         """Whether the server has replaced the model, and the step; whoever counts the steps resets this."""
         self.stays = False
         """Whether the connection outlasts the run, until `say_farewell`."""
+        self.keeps_progress = True
+        """Whether this worker's unsent steps are added to a whole model of the server, which may have them already."""
         self.welcomes = 0
         """How often the server has welcomed this worker, each time without its earlier terms."""
         self.totals: deque[Packet] = deque(maxlen=MOST_PARTS)
@@ -359,7 +361,8 @@ class ServerAverager:
             own = Upload(schedule=self._describe().get("schedule"))
             if self.training:
                 state = self.state
-                own = Upload(training=self.training, schedule=state.schedule, **get_progress(state)._asdict())
+                progress = get_progress(state)._asdict()
+                own = Upload(training=self.training, schedule=state.schedule, sums=state.sums, **progress)
             copies = {name: copy_common(each) for name, each in self.common.items()}
             self._link.send(Packet(own, as_messages(copies)))
         elif isinstance(header, Welcome):
@@ -446,6 +449,8 @@ class ServerAverager:
             self.reload()
         elif not self.training or (model is not None and not self._describe()["made"]):
             self._load_common()  # there is no progress to keep
+        elif model is not None and not self.keeps_progress:
+            self.discard_steps()
         self.training = welcome.training
         taken = [each for each, own in self._in_transit.items() if self._was_taken(each, own.update, welcome)]
         for fragment in taken:

@@ -37,6 +37,8 @@ MOST_COUNTS = 32
 """The limit of the things that parties count together, and of the numbers of each."""
 LARGEST_BOUND = 1e30
 """The limit of a metric's bounds."""
+MOST_LEDGERS = 16
+"""The limit of the privacy ledgers that a server remembers for one worker."""
 PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
 """The flat parts of a model: trained parameters, running statistics, and the bytes of all other buffers."""
 _SAMPLED = 4096  # entries of a model that its checksum covers
@@ -225,6 +227,39 @@ class Noise(NamedTuple):
     subject: Hexadecimal
 
 
+class LedgerMark(NamedTuple):
+    """How far a party's privacy ledger has come.
+
+    Args:
+        place: A digest of the argument `ledger`; "" without it.
+        start: The time at which the ledger was begun.
+        training: The last one that it was charged for.
+    """
+
+    place: Name
+    start: Name
+    charges: Count
+    training: Count
+
+
+class Standing(NamedTuple):
+    """What a party with `privacy` tells the server of its steps.
+
+    Args:
+        sums: The noisy sums that its weights have had since the run's start.
+        kept: Those in the weights that it offers to a server which lacks them.
+        can_pay: Whether its budget allows its next step.
+        model: For a roll, the digest of its weights.
+        further_people: For a roll, about its number of people if the run has not counted them; otherwise 0.
+    """
+
+    sums: Count = 0
+    kept: Count = 0
+    can_pay: bool = False
+    model: Hexadecimal = ""
+    further_people: Annotated[int, Field(ge=0, lt=1 << 41)] = 0
+
+
 class Progress(NamedTuple):
     """How far a model has come; of two models, that with the greater tuple is the newer one."""
 
@@ -347,6 +382,8 @@ class Update(_Header):
     passes: Annotated[float, Field(ge=0, le=1e9)] = 0.0
     micro_batches: Annotated[int, Field(ge=1, lt=1 << 31)] = 1
     lacks_room: bool = False
+    standing: Standing | None = None
+    ledger: LedgerMark | None = None
 
 
 class Upload(_Header):
@@ -358,6 +395,7 @@ class Upload(_Header):
     version: Version = -1
     step: Count = 0
     schedule: Schedule | None = None
+    sums: Count = 0
 
 
 class WantsModel(_Header):
@@ -386,6 +424,7 @@ class State(_Header):
         lag: For a follower, the steps between two results, each of which it answers with all fragments; otherwise 0.
         cursor: Where this worker is to continue in the data, until its updates show that it does.
         passes: Those of the update that has ended the run.
+        sums: With `privacy`, the noisy sums that the model has had.
     """
 
     version: Count
@@ -401,6 +440,7 @@ class State(_Header):
     lag: Count = 0
     cursor: Cursor | None = None
     passes: Annotated[float, Field(ge=0, le=1e9)] = 0.0
+    sums: Count = 0
 
 
 class Welcome(State):
@@ -412,6 +452,7 @@ class Welcome(State):
         same_generator: Whether another process has begun with the same state of a generator; likewise for the samplers.
         replaces: Whether the worker's model is no ancestor of the server's, and is to be given up with all its steps.
         has_predecessor: Whether a worker may have left the run, which this one replaces.
+        ledgers: The last marks that any server of this federation has got from this worker.
     """
 
     kind: Literal["welcome"] = "welcome"
@@ -423,6 +464,7 @@ class Welcome(State):
     has_predecessor: bool = False
     warms_up: bool = False
     scale: Scale | None = None
+    ledgers: Annotated[tuple[LedgerMark, ...], Field(max_length=MOST_LEDGERS)] = ()
 
 
 class Result(State):
@@ -510,6 +552,7 @@ class Term(_Header):
         noise: None unless the step or the validation has a share of the parties' noise. Such a validation `is_fault`
             if the party can't pay for it.
         deviation: That of this share in each count of a validation.
+        bids: Numbers of a count without masks, whose maxima follow its sums. If one is 0, the count has no result.
         coded: None unless it has coded gradients, in place of `entries`.
         divides: Whether the worker divides one machine's steps with the others, or is finding out how.
         step_seconds: The time of its last step without waiting, and `whole_seconds` that of an undivided one, or 0.
@@ -547,6 +590,9 @@ class Term(_Header):
     edges: Count = 0
     noise: Noise | None = None
     deviation: Annotated[float, Field(ge=0, le=1e9)] = 0.0
+    standing: Standing | None = None
+    ledger: LedgerMark | None = None
+    bids: Annotated[tuple[Annotated[float, Field(ge=0)], ...], Field(max_length=4)] = ()
     coded: Coded | None = None
     divides: bool = False
     step_seconds: Seconds = 0.0
@@ -561,7 +607,8 @@ class Total(_Header):
         step: That of the furthest party, as is `clock`.
         committee: The number of the key holders for the next term; their keys come along if they are new.
         repeats: Whether the term has to be sent again for these key holders. A validation then begins anew, unless the
-            total has the counts with which it goes on to its next stage.
+            total has the counts with which it goes on to its next stage. A party asks for a roll again with the
+            server's model.
         wants_counts: Whether a validation with noise can have a result, so that its counts are worth their price.
         calls_roll: Whether the next step begins with a new roll.
         calls_round: Whether the parties send their changes after this step.
@@ -576,6 +623,7 @@ class Total(_Header):
         problem: Why it has no result; `are_apart`: since the parties' weights differ.
         best: The best value of the run for the metric that chooses the best model.
         members: With a count or a new roll, the names of the parties that are connected.
+        payers: With `privacy`, the parties of a new roll that can pay, and `further_people` the sum of theirs.
         seat: The party's number in a new roll, from 0.
         bits: Those of that roll's coded gradients, if it has any.
         is_alone: Whether each worker makes the roll's further steps whole, and sends no gradients.
@@ -606,6 +654,8 @@ class Total(_Header):
     members: Annotated[tuple[Name, ...], Field(max_length=1 << 12)] = ()
     best: float | None = None
     seat: Count = 0
+    payers: Count = 0
+    further_people: Count = 0
     bits: Bits | None = None
     is_alone: bool = False
 

@@ -29,6 +29,7 @@ class Record(BaseModel):
         suspects: Those that have evaded an audit, and `excluded` those that have failed one.
         warms_up: Whether newcomers shorten their first steps; a run of an earlier release keeps its results.
         passes: See `State`.
+        sums: See `State`.
         early_end: If the run is over long before its length, how far it has come, and the remedy.
     """
 
@@ -47,6 +48,7 @@ class Record(BaseModel):
     counts: Counts = {}
     passes: float = 0.0
     early_end: str = ""
+    sums: int = 0
 
     @field_validator("pace", mode="before")
     @classmethod

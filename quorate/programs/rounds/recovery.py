@@ -35,6 +35,7 @@ class Recovered(NamedTuple):
             step=upload.step,
             pace=pace,
             warms_up=True,
+            sums=upload.sums,
         )
 
     def update_record(self, stored: Record) -> Record:

@@ -415,6 +415,7 @@ class Server:
             crc=self._compute_crc() if record.is_over else 0,
             schedule=record.scripts.schedule,
             passes=record.passes if record.is_over else 0.0,
+            sums=record.sums,
         )
 
     def _compute_crc(self) -> int:

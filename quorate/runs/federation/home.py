@@ -10,7 +10,7 @@ from quorate.core.files import private_folder
 from quorate.runs.privacy_ledger import LEDGER
 
 _ENTRY = (  # a folder for each run, and files
-    rf"[0-9a-f]{{32}}|lock|(identity|auditor)\.key|{re.escape(LEDGER)}"
+    rf"[0-9a-f]{{32}}|lock|(identity|auditor)\.key|{re.escape(LEDGER)}(\.model|\.prepared)?"
     r"|columns|trainings|reports|alive|attending|(events|sent|restorations)\.jsonl|site\.json|account\.(json|lock)"
     r"|prepared-\d+\.json"
 )

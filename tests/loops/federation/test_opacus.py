@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from tempfile import mkdtemp
 
 import pytest
 import torch
@@ -10,14 +11,22 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.loops.federation.worker import opacus as ours
+from quorate.loops.privacy import party_ledger
 from tests.loops.federation.virtual import World
 
 opacus = pytest.importorskip("opacus")
 from opacus.utils.batch_memory_manager import BatchMemoryManager  # noqa: E402
 
+from tests.loops.privacy.runs import read_charges  # noqa: E402
+
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+
+@pytest.fixture(autouse=True)
+def own_folder(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)  # the workers' ledgers are beside their invitations
 
 
 class Script:
@@ -74,11 +83,13 @@ def test_workers_learn_and_have_the_epsilon_of_opacus_alone(world, monkeypatch, 
 
 
 @pytest.mark.integration
-def test_with_equal_noisy_gradients_other_data_and_batches_give_equal_messages():
+def test_with_equal_noisy_gradients_other_data_and_batches_give_equal_messages(tmp_path):
     heard = []
     for seed in range(2):
         with pytest.MonkeyPatch.context() as patch:
             fix_generators(patch)
+            patch.chdir(mkdtemp(dir=tmp_path))
+            patch.setattr(party_ledger, "_now", lambda: "2027")
             patch.setattr("secrets.randbits", lambda _: 1)
             world = World(patch)
             world.heard = []
@@ -118,7 +129,7 @@ def test_a_secret_generator_does_not_follow_from_its_seed():
 
 
 @pytest.mark.integration
-def test_parts_of_a_batch_are_one_step_and_a_latecomer_is_warned(world):
+def test_parts_of_a_batch_are_one_step_also_in_the_ledger(world):
     def train(machine, federation):
         script = Script()
         manager = BatchMemoryManager(data_loader=script.loader, max_physical_batch_size=4, optimizer=script.optimizer)
@@ -129,9 +140,9 @@ def test_parts_of_a_batch_are_one_step_and_a_latecomer_is_warned(world):
 
     world.start(Script().train, 0)
     world.start(train, 1, at=3.0)
-    with pytest.warns(QuorateWarning, match="epsilon is too low"):
-        world.run()
+    world.run()
     assert world.count_steps()[1] == 5
+    assert [(each["noise_multiplier"], each["drawn"]) for each in read_charges(1)] == [(1.0, 0.2)] * 5
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tempfile import mkdtemp
+
 import pytest
 import torch
 from torch import nn
@@ -10,6 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import quorate
 from quorate.core.errors import QuorateError
 from quorate.loops.federation.masks.holder import Holder
+from quorate.loops.privacy import party_ledger
 from quorate.programs.rounds.messages import Farewell, Hello, Reply, Update, Upload, WantsModel, dump_header
 from tests.loops.federation.virtual import World
 
@@ -52,9 +55,11 @@ def train(machine, protection, fault=None, marker=0, **settings):
             quorate.log(loss=loss)
 
 
-def listen(protection, fault, marker):
+def listen(protection, fault, marker, folder):
     """Return the headers that the server hears from a faulty worker, and that worker."""
     with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(mkdtemp(dir=folder))  # for new ledgers
+        patch.setattr(party_ledger, "_now", lambda: "2027")
         patch.setattr("secrets.randbits", lambda _: 1)
         world = World(patch)
         world.heard = []
@@ -71,8 +76,8 @@ def listen(protection, fault, marker):
 @pytest.mark.promise
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("protection", ["masks", "opacus"])
-def test_the_server_hears_the_same_of_a_fault_for_different_data(protection, fault):
-    (first, worker), (second, _) = (listen(protection, fault, marker) for marker in MARKERS)
+def test_the_server_hears_the_same_of_a_fault_for_different_data(protection, fault, tmp_path):
+    (first, worker), (second, _) = (listen(protection, fault, marker, tmp_path) for marker in MARKERS)
     assert {"hello", "update", "farewell"} <= {each["kind"] for each in first}
     assert first == second
     has_failed = worker.error is not None or any("faults" in each for each in first)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import secrets
 import threading
 from collections import Counter, deque
 from pathlib import Path
@@ -19,7 +20,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from quorate.core.errors import RunError
 from quorate.core.trees import map_tree
 from quorate.loops.federation.member.invitation import Invitation
-from quorate.loops.federation.server.parties import make_server
+from quorate.loops.federation.server.kinds import make_server
+from quorate.loops.federation.server.witness import Witness
 from quorate.loops.federation.setup import to_worker
 from quorate.loops.federation.worker import connection, draws, transport
 from quorate.loops.log import RECEIVERS
@@ -43,6 +45,7 @@ class Machine:
         self.result = self.error = self.hello = self.responder = self.claim = self.refusal = None
         self.has_ended = self.is_killed = self.is_waiting = self.is_cut = self.is_released = False
         self.warning = ""
+        self.bundle = None
         self.interrupt = lambda: None
         self.tamper = lambda packet: packet
         self.lines = []
@@ -148,7 +151,8 @@ class Machine:
 
     def wait_for_identity(self):
         name = f"w{self.number}"
-        return SimpleNamespace(name=name, number=self.number, bundle=Path(f"{name}.json"), federation="", addresses=())
+        names = {"name": name, "federation": "", "ca": bytes(Path.cwd())}  # each folder is a federation
+        return SimpleNamespace(number=self.number, bundle=self.bundle or Path(f"{name}.json"), addresses=(), **names)
 
     def send(self, packet):
         if self.connection is not None and (
@@ -212,6 +216,7 @@ class World:
         self.server = self.setup = self.stored = self.current = None
         self.is_down = False
         self.judge = lambda machine: None  # returns the refusal of a worker of another run
+        self.witness: Witness | None = None
         self.machines = []
         self.schedulers = []
         self.lines = []
@@ -300,7 +305,10 @@ class World:
     def join(self, machine):
         if self.server is None:
             saved = self.stored and (self.stored[0].model_copy(deep=True), self.stored[1])
-            self.server = make_server(self.setup, self, self.now, next(self._order) + 1, saved)
+            training = next(self._order) + 1
+            if self.setup.settings.privacy is not None:  # a ledger tells the trainings of several worlds apart
+                training = secrets.randbits(52) + 1
+            self.server = make_server(self.setup, self, self.now, training, saved)
         self._joined[to_worker(machine.number)] = machine
         hello = machine.hello
         if machine.responder is not None:
@@ -317,6 +325,8 @@ class World:
 
     def receive(self, machine, arrival):
         self.heard.append((machine.number, arrival.packet))
+        if self.witness is not None:
+            self.witness.note(to_worker(machine.number), arrival.packet.header)
         self.server.receive(to_worker(machine.number), arrival)
 
     def _advance(self):
@@ -324,6 +334,8 @@ class World:
             return
         for worker, packet in self.server.advance(self.now):
             machine = self._joined[worker]
+            if self.witness is not None:
+                packet = self.witness.complete(worker, packet)
             machine.carry("down", packet, lambda _: None, machine.deliver)
         for worker in self.server.list_released():
             self._joined[worker].is_released = True

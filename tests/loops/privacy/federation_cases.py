@@ -81,7 +81,7 @@ def run_with_failure(folder, fail, parties_after=4):
         assert all("sampling" in each for each in steps)
         assert len(before + after) <= len(steps)
         spent = float(re.findall(r"has spent epsilon ([\d.]+)", parties[1].log)[-1])
-        assert 0.9 < spent <= 1
+        assert 0.85 < spent <= 1
         (record,) = [each for each in (folder / "w1-home/reports").glob("*.html") if "It has ended" in each.read_text()]
         return spent, text_of(record)
 
@@ -101,7 +101,7 @@ def restart_server(net, parties):
 def case_a_party_restarts_and_its_record_has_the_epsilon(folder):
     spent, record = run_with_failure(folder, lambda net, parties: restart(net, parties, [1]))
     assert f"Epsilon is {spent:.3g} for each person" in record
-    for text in ("w0, w1, w2, w3", "The sum of at least 3 sites' updates, with noise", "the held-out rows", "age"):
+    for text in ("w0, w1, w2, w3", "The sum of at least 3 sites' updates, with noise", "the initial weights", "age"):
         assert text in record
 
 

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy
 import torch
+from opacus.accountants import PRVAccountant
+from opacus.accountants.analysis.prv import Domain
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
@@ -17,6 +22,32 @@ from quorate.loops.privacy import noisy_gradients
 
 INPUTS = 6
 DELTA = 1e-5
+PRECISION = 0.005  # of the outside accountant
+
+
+class _Accountant(PRVAccountant):
+    """Has a domain for an epsilon of up to 3, since Opacus takes seconds to find the smallest one."""
+
+    def _get_domain(self, prvs, num_self_compositions, eps_error, delta_error):
+        mesh = eps_error / numpy.sqrt(sum(num_self_compositions) * numpy.log(12 / delta_error) / 2)
+        return Domain.create_aligned(-7.0, 7.0, mesh)
+
+
+@cache
+def compute_outside_epsilon(steps):
+    """Return Opacus's epsilon, to `PRECISION`, for triples of noise multiplier, sampling rate and number."""
+    accountant = _Accountant()
+    accountant.history = list(steps)
+    with numpy.errstate(divide="ignore"):  # for a rate of 1
+        return accountant.get_epsilon(DELTA, eps_error=PRECISION) - PRECISION
+
+
+def add_up(charges):
+    """Return that epsilon for the lines of a ledger."""
+    steps = Counter()
+    for each in charges:
+        steps[each["noise_multiplier"], each.get("drawn", 1) / each.get("among", 1)] += each.get("times", 1)
+    return compute_outside_epsilon(tuple((*each, times) for each, times in steps.items()))
 
 
 def make_rows(party, rows, inputs=INPUTS):

@@ -10,11 +10,11 @@ from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.core.keys import KEY_BYTES, Signer
 from quorate.loops.federation.member.invitation import Invitation
+from quorate.loops.federation.member.ledgers import OwnLedger
 from quorate.loops.privacy.account import Account
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
 from quorate.privacy.secure_aggregation.common.vaults import identity
 from quorate.runs.federation.home import _find_home, private_home
-from quorate.runs.privacy_ledger import LEDGER
 
 
 def open_home(invitation: Invitation) -> Path | None:
@@ -27,7 +27,7 @@ def open_home(invitation: Invitation) -> Path | None:
         return home
 
 
-def open_account(privacy: DifferentialPrivacy, invitation: Invitation, stack: ExitStack) -> Account:
+def open_ledger(privacy: DifferentialPrivacy, invitation: Invitation, stack: ExitStack) -> OwnLedger:
     """Open a party's ledger until `stack` is closed."""
     require("runs with `privacy`", "dp_accounting")
     if invitation.is_shared:
@@ -35,17 +35,12 @@ def open_account(privacy: DifferentialPrivacy, invitation: Invitation, stack: Ex
             "`privacy` keeps an account for each party by its name, which a shared secret does not give",
             "give each party a file of its own: quorate federation invite FOLDER NAME --out NAME.json",
         )
-    path = privacy._ledger
-    hint = 'name a file on a disk that lasts, as in `quorate.DifferentialPrivacy(..., ledger="privacy.jsonl")`'
-    if path is None:
-        try:
-            home = open_home(invitation)
-        except OSError as error:
-            raise QuorateError(f"the privacy ledger can't be kept beside the invitation: {error}", hint) from error
-        if home is None:
-            raise QuorateError("the privacy ledger belongs beside the invitation, but that is no file", hint)
-        path = home / LEDGER
-    return Account(path, invitation.identity.name, privacy._settings, stack)
+    return OwnLedger(privacy._ledger, invitation, stack)
+
+
+def open_account(privacy: DifferentialPrivacy, invitation: Invitation, stack: ExitStack) -> Account:
+    """Do the same, and return the ledger under the script's guarantee."""
+    return Account(open_ledger(privacy, invitation, stack).ledger, privacy._settings)
 
 
 def load_signer(invitation: Invitation, pinned: frozenset[bytes] | None, is_known: bool) -> Signer:

@@ -61,6 +61,10 @@ class Host(Archive, Protocol):
     def is_about_to_divide(self) -> bool:
         """Whether a worker's wish to divide the steps will change the pace."""
 
+    @property
+    def lacks_paid_steps(self) -> bool:
+        """Whether the server is about to take a party's weights."""
+
     def list_known(self) -> Collection[int]:
         """Return the workers that have taken part in the run."""
 
@@ -138,7 +142,7 @@ class Meetings:
 
     def receive(self, worker: int, term: Term, tensors: Tensors, time: float) -> None:
         """Take a term, or raise `InvalidMessage`."""
-        if term.topic == "count" and not 0 < term.numbers < MOST_COUNTS:
+        if term.topic == "count" and not 0 < term.numbers < MOST_COUNTS - len(term.bids):
             raise InvalidMessage(f"a count of {term.numbers} numbers")
         received = Received(term, self._adder.read(worker, term, tensors), time)
         if term.position is not None:
@@ -415,8 +419,19 @@ class Meetings:
             return None
         steps = self._select("step")
         if not steps:
-            return self._call_roll(self._take(group))
+            return self._choose_roll(group)
         return self._add_step(self._take(steps), has_newcomer=len(steps) < len(group), now=now)
+
+    def _choose_roll(self, group: Group) -> Waiting[None] | None:
+        return self._call_roll(self._take(group))
+
+    def _describe_roll(self, group: Group) -> dict[str, Any]:
+        """Return further fields of a new roll's totals."""
+        return {}
+
+    def _has_other_payers(self, group: Group) -> bool:
+        """Return whether the next step would lack the noise of a party in this one."""
+        return False
 
     # Answering.
 
@@ -450,9 +465,12 @@ class Meetings:
             self._answer(group, {}, repeats=self._has_lost_one(group))
             return
         counts = self._host.record.counts
-        if len(counts) < MOST_COUNTS:
-            counts[next(iter(group.values())).term.name] = (len(found.workers), *found.numbers.tolist())
-        self._answer(group, {terms.NUMBERS: (found.numbers,)}, parties=len(found.workers))
+        bids = list(zip(*(each.term.bids for each in group.values()), strict=True))
+        largest = [max(each) if all(each) else 0.0 for each in bids]
+        numbers = torch.cat([found.numbers, found.numbers.new_tensor(largest)])
+        if len(counts) < MOST_COUNTS and all(largest):
+            counts[next(iter(group.values())).term.name] = (len(found.workers), *numbers.tolist())
+        self._answer(group, {terms.NUMBERS: (numbers,)}, parties=len(found.workers))
 
     def _pause(self, group: Group) -> Waiting[None]:
         for worker, each in group.items():
@@ -482,6 +500,7 @@ class Meetings:
         if self._chooses_bits:
             self._bits = self.division.bits if self._host.record.pace.divides else None
         common = {"roll": self._roll_number, "parties": len(group), "bits": self._bits, **place}
+        common |= self._describe_roll(group)
         for seat, worker in enumerate(sorted(group)):
             self._answer({worker: group[worker]}, {}, seat=seat, **common)
         yield from ()
@@ -498,7 +517,7 @@ class Meetings:
         if not alike:
             return
         self.roll = alike.keys() | (self.roll & self.waiting.keys())
-        faults = [each.term for each in alike.values() if each.term.is_fault]
+        faults = [each.term for each in alike.values() if each.term.is_fault and each.term.noise is None]
         has_overflow = any(each.is_scaled for each in faults)
         has_quorum = len(alike) >= self._method.needed_updates
         noises = {each.term.noise for each in alike.values()}
@@ -518,6 +537,7 @@ class Meetings:
             calls_roll |= self._chooses_bits and self.division.bits != self._bits
         may_end_sharing = self.are_alike or bool(self.division.obstacle)
         is_urgent = calls_roll or may_end_sharing or self._needs_round or (bool(faults) and not has_overflow)
+        calls_roll |= self._has_other_payers(alike)
         is_due = has_quorum and (is_urgent or self._is_round_due(place["step"] + 1, now))
         if is_due:
             self._needs_round = False

@@ -18,9 +18,8 @@ from torch import Tensor
 from quorate.core.digests import digest_of_json
 from quorate.core.errors import QuorateError
 from quorate.loops.federation.setup import Settings
-from quorate.loops.federation.trust_settings import count_honest
 from quorate.loops.parties.noisy_counts import Counts
-from quorate.loops.privacy.guarantee import number_people
+from quorate.loops.privacy.guarantee import count_honest, number_people
 from quorate.loops.privacy.noise import draw_noise
 from quorate.programs.rounds.messages import Noise, Term
 
@@ -49,7 +48,7 @@ class ValidationNoise:
     def __init__(self, settings: Settings) -> None:
         assert settings.privacy is not None
         self._privacy = settings.privacy
-        self._honest = count_honest(settings.privacy, settings.workers)
+        self._honest = count_honest(settings.privacy.colluding, settings.workers)
         self.demand = Noise(settings.workers, 32, digest_of_json(settings.privacy.model_dump()).hex())
         """The field `noise` of its terms."""
 

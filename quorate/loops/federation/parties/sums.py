@@ -132,21 +132,23 @@ class ServerSums:
             self._committee = total.committee
         return total
 
-    def count(self, name: str, numbers: Sequence[float]) -> Sequence[float] | None:
-        """See `Sums`."""
+    def count(self, name: str, numbers: Sequence[float], bids: Sequence[float] = ()) -> Sequence[float] | None:
+        """See `Sums`, and `Term` for the bids."""
         own = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        like = own.new_empty(len(own) + len(bids))
 
         async def ask(worker: PartyWorker) -> tuple[list[float], bool]:
             while True:
-                term = self.make_term(worker, "count", numbers=len(own), name=name)
+                term = self.make_term(worker, "count", numbers=len(own), name=name, bids=tuple(bids))
                 answer = await self.ask(worker, term, self.pack(term, own))
                 if answer is not None and not answer[0].repeats:
-                    return [answer[0].parties, *_read_numbers(*answer, own)], worker.is_over
+                    return [answer[0].parties, *_read_numbers(*answer, like)], worker.is_over
 
         found, is_over = self.run(ask)
         if found[0]:
-            self._counts[name] = tuple(found)
-            return self._counts[name]
+            if any(found[1 + len(own) :]) or not bids:
+                self._counts[name] = tuple(found)
+            return tuple(found)
         if not is_over:
             raise RunError(*_NOT_COUNTED)
         return None
@@ -155,13 +157,12 @@ class ServerSums:
         """Join the parties that share gradients, if that is due; return whether the roll is a new one."""
 
         async def ask(worker: PartyWorker) -> tuple[float | None, tuple[int, int] | None]:
-            if worker.is_in_roll and not self._calls_roll:
+            if not await self._needs_roll(worker):
                 return None, None
             while worker.shares_gradients and not worker.averager.called.is_final:
-                answer = await self.ask(worker, self.make_term(worker, "roll"), {})
-                if answer is None:
+                total = await self._ask_for_roll(worker)
+                if total is None:
                     continue
-                total = answer[0]
                 if total.is_skipped:
                     worker.is_step_skipped = True
                     return total.clock, None
@@ -179,6 +180,14 @@ class ServerSums:
             self.seat = (seat[0], seat[1])
             self.gains_nothing = False
         return self.position is not None
+
+    async def _needs_roll(self, worker: PartyWorker) -> bool:
+        return self._calls_roll or not worker.is_in_roll
+
+    async def _ask_for_roll(self, worker: PartyWorker) -> Total | None:
+        """Return the answer to one wish to join the roll; None if it has to be repeated."""
+        answer = await self.ask(worker, self.make_term(worker, "roll"), {})
+        return None if answer is None else answer[0]
 
     def ask_to_divide(self) -> bool:
         """Ask for shared gradients of divided steps; return whether the server has decided on its pace."""

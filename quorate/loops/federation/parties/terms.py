@@ -147,6 +147,8 @@ def describe_sum(term: Term) -> tuple[object, ...]:
     if term.topic == "tally":
         return term.topic, term.numbers, term.names, term.forms, term.stage, term.edges, term.deviation
     kind = term.topic, term.name, term.is_exact, term.part, term.roll, term.parties, term.numbers, term.entries
+    if term.bids:
+        return *kind, len(term.bids)
     return kind if term.coded is None else (*kind, term.coded)
 
 

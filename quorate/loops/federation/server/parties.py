@@ -32,7 +32,6 @@ from quorate.programs.rounds.messages import (
 )
 from quorate.programs.rounds.record import Observer, Record
 from quorate.programs.rounds.rule import Round
-from quorate.programs.rounds.server import Server
 
 _KEPT_MODELS = 2  # that parties may be validating
 _NOTICE_SECONDS = 10.0  # and this many of the slowest steps, after which a wait is worth a notice:
@@ -53,18 +52,10 @@ class PartiesObserver(Observer, Protocol):
     def load_model(self, validation: Validation) -> Tree: ...
 
 
-def make_server(
-    setup: Setup, observer: PartiesObserver, now: float, training: int, saved: tuple[Record, Tree] | None
-) -> Server:
-    """Return the server that a run's settings need; see `Server`."""
-    settings = setup.settings
-    if settings.may_share or settings.own_data or settings.secure_aggregation or settings.audits:
-        return PartiesServer(setup, observer, now, training, saved)
-    return Server(setup.make_method(), observer, now, training, saved)
-
-
 class PartiesServer(GuardedServer):
     """Adds the parties' meetings to the rounds."""
+
+    _meetings_type = Meetings
 
     def __init__(
         self, setup: Setup, observer: PartiesObserver, now: float, training: int, saved: tuple[Record, Tree] | None
@@ -86,7 +77,8 @@ class PartiesServer(GuardedServer):
         adder = Adder(method.layout, self._unmasking if method.summed else None, observer)
         bits: int | None = setup.settings.bits
         is_exact = self._may_divide and wants_exact(setup.settings) and not method.summed
-        self._meetings = Meetings(self, method, adder, self._present, self._send, now, EXACT if is_exact else bits)
+        bits = EXACT if is_exact else bits
+        self._meetings = self._meetings_type(self, method, adder, self._present, self._send, now, bits)
         self._lost_quorum = LostQuorum(method, self._members, self._present)
 
     @property
@@ -177,6 +169,11 @@ class PartiesServer(GuardedServer):
             return False
         is_asked = any(each.term.topic == "divide" for each in self._parties.waiting.values())
         return is_asked and self._rule.may_change_pace and self._can_all_share and self._check_room()
+
+    @property
+    def lacks_paid_steps(self) -> bool:
+        """See `Host`."""
+        return False
 
     def list_known(self) -> Collection[int]:
         """Return the workers that have taken part in the run."""

@@ -23,12 +23,13 @@ from quorate.loops.federation.parties.pooling import Validation
 from quorate.loops.federation.preparation.server import Preparations
 from quorate.loops.federation.server.connections import Connection, Connections, Event, Peer
 from quorate.loops.federation.server.earlier_models import EarlierModels
-from quorate.loops.federation.server.parties import make_server
+from quorate.loops.federation.server.kinds import make_server
 from quorate.loops.federation.server.progress import Progress
 from quorate.loops.federation.server.recorded import append_event
 from quorate.loops.federation.server.run_identity import RunIdentity
 from quorate.loops.federation.server.storage import STORE, Saved, StateWriter, load_run
 from quorate.loops.federation.server.validations import Validations
+from quorate.loops.federation.server.witness import MARKS, Witness
 from quorate.loops.federation.setup import Setup, to_worker
 from quorate.loops.federation.trust_settings import describe_protections
 from quorate.loops.federation.wire import TIMEOUTS, Rejected, Released
@@ -80,6 +81,7 @@ class Rounds:
         self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
         self._writer = StateWriter(store, EarlierModels(where / STORE))
         self._where = where
+        self._witness = Witness(identity.folder / MARKS)
         self._validations = Validations(where)
         self.progress = Progress(where, log, self.connections.traffic)
         self._reminder = ("", 0.0)
@@ -128,6 +130,7 @@ class Rounds:
                 self._writer.store(self.saved)
                 self.progress.close()
         finally:
+            self._witness.store()
             self._writer.close()
 
     def _find_patience(self) -> float:
@@ -195,9 +198,10 @@ class Rounds:
                 self._handle_event(worker, connection, content)
         if self._server is not None:
             for worker, packet in self._advance(self._server, now):
-                self._actions.append(partial(self._joined[worker].send, packet))
+                self._actions.append(partial(self._joined[worker].send, self._witness.complete(worker, packet)))
             for worker in self._server.list_released() & self._joined.keys():
                 self._actions.append(partial(self._joined[worker].close, Released()))
+        self._witness.store_if_due(now)
         if self.saved is not None:  # no further round may come
             self._writer.store_if_due(self.saved, self._method.streams)
         self.progress.write_if_due()
@@ -245,6 +249,7 @@ class Rounds:
         del self._joined[worker]
         self._left[worker] = time.monotonic()
         self._server.leave(worker)
+        self._witness.store()
         self._count_workers()
         if not self._server.has_model or self._server.lacks_last_model(worker):
             self._add_event("left", worker)
@@ -258,6 +263,7 @@ class Rounds:
                 release_freed_memory()  # a last update has all fragments, and is too large to reuse theirs
             self._server.announce(worker, content)  # type: ignore[arg-type]
         else:
+            self._witness.note(worker, content.packet.header)
             self._note_report(connection.peer, content.packet.header)
             self._note_short_loop(connection, content.packet.header)
             try:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from math import ceil
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,6 +22,7 @@ from quorate.core.trees import Tree, branch, leaves, map_tree
 from quorate.engines.grpc.server_storage import ServerStore, newest_commit
 from quorate.loops.federation.server.earlier_models import EarlierModels
 from quorate.loops.federation.setup import Setup, to_worker
+from quorate.loops.privacy.payments import NOISES
 from quorate.programs.rounds.messages import Pace, Schedule
 from quorate.programs.rounds.record import Record
 from quorate.programs.rounds.scripts import Scripts
@@ -67,7 +69,9 @@ def _read_commit(version: int, state: Tree, facts: Mapping[str, Any]) -> Saved:
     setup = Setup.model_validate(facts["setup"])
     setup.settings.require_valid()
     if "format" in facts:
-        return Saved(setup, Record.model_validate(facts["record"]), state, facts["seconds"])
+        record = Record.model_validate(facts["record"])
+        _read_mean_noise(record)
+        return Saved(setup, record, state, facts["seconds"])
     record = Record(
         training=facts["training"],
         version=version,
@@ -79,6 +83,13 @@ def _read_commit(version: int, state: Tree, facts: Mapping[str, Any]) -> Saved:
     )
     state = {**state, **{name: {"0": branch(state, name)} for name in ("outer", "downlink")}}
     return Saved(setup, record, state, facts["seconds"])
+
+
+def _read_mean_noise(record: Record) -> None:
+    """Keep the noise of a run of 0.9, which is the mean of the parties' wishes, and leaves nothing for validations."""
+    parties, able, total = record.counts.pop("noise", (1.0, 0.0, 0.0))
+    if round(able) == round(parties):
+        record.counts[NOISES] = (parties, 0.0, ceil(total / parties * 10_000) / 10_000, 0.0)
 
 
 def _read_pace(pace: Mapping[str, float]) -> Schedule:

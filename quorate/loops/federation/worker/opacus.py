@@ -50,10 +50,12 @@ class NoisySteps:
 
     def __init__(self, script: WatchedScript, samplers: Iterable[Any], stack: ExitStack) -> None:
         self._noisy: set[int] = set()
+        self.pay: Callable[[Any], None] = lambda optimizer: None
+        """Records an optimizer's step before it gets its noise."""
         is_secure = any(each.secure_mode for each in script.noisy_optimizers)  # with generators of its own
         for number, optimizer in enumerate(script.noisy_optimizers):
             stack.enter_context(
-                replace_methods(optimizer, add_noise=partial(self._add_noise, number, optimizer.add_noise))
+                replace_methods(optimizer, add_noise=partial(self._add_noise, number, optimizer, optimizer.add_noise))
             )
             # With the script's seed, the server could subtract the noise, and a restarted worker would repeat it.
             if not is_secure:
@@ -62,7 +64,8 @@ class NoisySteps:
             if hasattr(sampler, "sample_rate") or isinstance(sampler, torch.utils.data.RandomSampler):
                 sampler.generator = make_secret_generator(torch.device("cpu"))
 
-    def _add_noise(self, number: int, add_noise: Callable[[], None]) -> None:
+    def _add_noise(self, number: int, optimizer: Any, add_noise: Callable[[], None]) -> None:
+        self.pay(optimizer)
         add_noise()
         self._noisy.add(number)
 

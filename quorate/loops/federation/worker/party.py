@@ -27,6 +27,7 @@ from quorate.loops.step.gradients import Gradients
 from quorate.loops.step.gradients_view import GradientsView
 from quorate.loops.step.watched import WatchedScript
 from quorate.privacy.differential.accounting import Release
+from quorate.programs.rounds.messages import Standing
 from quorate.programs.rounds.worker import is_near_end
 from quorate.programs.scaling.constants import LARGEST_BOOST
 
@@ -39,10 +40,12 @@ class Spending(NamedTuple):
 
     Args:
         people: Those of this party.
-        release: That of each step; None before the first one.
+        limit: The script's `epsilon`, or the officer's limit if that is lower.
+        release: That of the step with the least noise, in all starts of the run; None before the first one.
     """
 
     epsilon: float
+    limit: float
     ledger: Path
     people: int
     release: Release | None
@@ -163,6 +166,10 @@ class FederatedParty(ServerSums):
         if run.settings.steps is not None and is_near_end(run.step, run.settings.steps, run.state.pace):
             return False
         return self._script.was_interrupted or not is_near_end(run.step, run.made, run.state.pace)
+
+    def describe_standing(self) -> Standing | None:
+        """Return that field of an update; None without `privacy`."""
+        return None
 
     def describe_privacy(self) -> Spending | None:
         """Return what this party has spent; None without `privacy`."""

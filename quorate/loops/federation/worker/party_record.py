@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from quorate.core.digests import digest_of_json
-from quorate.core.files import write_atomically
+from quorate.core.files import quote_path, write_atomically
 from quorate.core.version import VERSION
 from quorate.loops.federation.member.home import open_home
 from quorate.loops.federation.member.invitation import Invitation
@@ -19,6 +20,8 @@ from quorate.loops.federation.setup import Settings
 from quorate.loops.federation.trust_settings import FEWEST_SUMMED, list_uncovered
 from quorate.loops.federation.wire import RunClaim
 from quorate.loops.federation.worker.party import FederatedParty, Spending
+from quorate.loops.privacy.account import format_epsilon
+from quorate.loops.privacy.party_ledger import PartyLedger
 from quorate.runs.report import officer_page as page
 
 _TO_FILL_IN = (
@@ -43,6 +46,12 @@ class _History(BaseModel):
     starts: int = 0
     held_out: int = 0
     has_predictions: bool = False
+    has_noisy_results: bool = Field(False, exclude_if=operator.not_)
+
+    @property
+    def has_exact_results(self) -> bool:
+        """Whether any validation has had no noise, as all of 0.9."""
+        return bool(self.held_out) and not self.has_noisy_results
 
 
 def _now() -> str:
@@ -53,15 +62,22 @@ class PartyRecord:
     """Writes the record into the folder beside the invitation.
 
     Args:
+        ledger: That of a party with `privacy` or Opacus.
         get_run: Returns the run that the server has named.
     """
 
     def __init__(
-        self, invitation: Invitation, settings: Settings, party: FederatedParty, get_run: Callable[[], RunClaim | None]
+        self,
+        invitation: Invitation,
+        settings: Settings,
+        party: FederatedParty,
+        ledger: PartyLedger | None,
+        get_run: Callable[[], RunClaim | None],
     ) -> None:
         self._invitation = invitation
         self._settings = settings
         self._party = party
+        self._ledger = ledger
         self._get_run = get_run
 
     @contextmanager
@@ -93,6 +109,8 @@ class PartyRecord:
             # The server has chosen the run's name, so only its letters and digits may name a file.
             name = "".join(each for each in run.name if each.isascii() and each.isalnum())[:40]
             path = home / "reports" / f"{name}-{digest_of_json(run.folder.partition(':')[0]).hex()[:8]}.html"
+            if self._ledger is not None:
+                self._ledger.source = self._ledger.source._replace(record=path.stem)
             history = self._update_history(path.with_suffix(".json"), is_start=not ended)
             write_atomically(path, self._render(run, history, ended, outcome).encode(), private=True)
         except OSError as error:
@@ -106,6 +124,8 @@ class PartyRecord:
             history = _History.model_validate_json(path.read_bytes())
         history.members = sorted({*history.members, *self._party.members, self._invitation.identity.name})
         history.starts += is_start
+        if self._party.held_out and not history.held_out:
+            history.has_noisy_results = self._settings.privacy is not None
         history.held_out = max(history.held_out, self._party.held_out)
         history.has_predictions |= self._party.has_predictions
         write_atomically(path, history.model_dump_json().encode(), private=True)
@@ -140,17 +160,22 @@ class PartyRecord:
     def _describe_epsilon(self, spending: Spending | None, has_ended: bool = True) -> str:
         privacy = self._settings.privacy
         if privacy is None or spending is None:
-            if self._party.party.keeps_steps:
-                return "This site's script has added noise by Opacus, and only that script knows its epsilon."
+            if self._ledger is not None:
+                return (
+                    "This site's script has added noise by Opacus. Its ledger has recorded each step, and this command"
+                    f" prints the epsilon of all trainings: quorate ledger {quote_path(self._ledger.path.absolute())}"
+                )
             return "No noise was added. Nothing limits what the sums and the model may reveal about a single row."
-        if not has_ended:  # this page is not written again if the process is killed
+        if (
+            not has_ended and spending.epsilon <= spending.limit
+        ):  # this page is not written again if the process is killed
             return (
-                f"Epsilon is at most {privacy.epsilon:g} for each {privacy.unit}, with delta {privacy.delta:g}. It"
+                f"Epsilon is at most {spending.limit:g} for each {privacy.unit}, with delta {privacy.delta:g}. It"
                 " rises towards that limit during the training; the ledger that is named below has recorded each step."
             )
         return (
-            f"Epsilon is {spending.epsilon:.3g} for each {privacy.unit}, with delta {privacy.delta:g}, for all"
-            f" trainings in this site's ledger together. The limit is {privacy.epsilon:g}."
+            f"Epsilon is {format_epsilon(spending.epsilon)} for each {privacy.unit}, with delta {privacy.delta:g},"
+            f" for all trainings in this site's ledger together. The limit is {spending.limit:g}."
         )
 
     def _list_data(self, rows: int, history: _History, spending: Spending | None) -> list[tuple[str, str]]:
@@ -182,9 +207,11 @@ class PartyRecord:
                 f"The sum of at least {FEWEST_SUMMED} sites' updates{noise}, the total number of rows, and the model."
             )
             results = "All sites' combined"
+        has_noisy_results = settings.privacy is not None and not history.has_exact_results
         if history.held_out or not ended:
-            server += f" {results} results on any held-out rows, without noise."
-        if history.has_predictions or not ended:
+            how = "with noise that is part of the epsilon" if has_noisy_results else "without noise"
+            server += f" {results} results on any held-out rows, {how}."
+        if history.has_predictions or not (ended or has_noisy_results):
             server += " For an AUC or a C-index, these show nearly each such row's outcome and score, without a name."
         readers = [
             ("The server", f"{server} When this site was connected, and how long its steps took."),
@@ -212,8 +239,9 @@ class PartyRecord:
             measures.append(("Differential privacy", self._describe_epsilon(None)))
         else:
             uncovered = [page.strip_recipe_details(each) for each in list_uncovered(settings, privacy)]
+            limit = privacy.model_copy(update={"epsilon": max(spending.limit, float(format_epsilon(spending.epsilon)))})
             measures += [
-                ("Differential privacy", f"Yes: at most {privacy.describe()}."),
+                ("Differential privacy", f"Yes: at most {limit.describe()}."),
                 ("What epsilon does not cover", "\n".join(uncovered)),
                 ("Ledger of all that was spent", str(spending.ledger.absolute())),
             ]

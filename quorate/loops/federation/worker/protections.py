@@ -19,10 +19,13 @@ from quorate.loops.federation.masks.holder import Holder
 from quorate.loops.federation.masks.packer import MaskingPacker
 from quorate.loops.federation.member.home import load_signer
 from quorate.loops.federation.member.invitation import Invitation
+from quorate.loops.federation.member.ledgers import OwnLedger
 from quorate.loops.federation.member.model_parts import ModelParts
 from quorate.loops.federation.questions import Tensors
 from quorate.loops.federation.trust_settings import describe_protections
 from quorate.loops.federation.worker import opacus
+from quorate.loops.federation.worker.opacus_ledger import OpacusLedger, find_accountant
+from quorate.loops.federation.worker.paid_model import PAID_MODEL, PaidModel
 from quorate.loops.parties.binned import MOST_WORDS
 from quorate.loops.parties.tallies import count_words
 from quorate.loops.script.wrappers import _count_optimizer_steps, unwrap_model
@@ -36,6 +39,7 @@ from quorate.programs.rounds.messages import (
     Question,
     Reply,
     Schedule,
+    Welcome,
 )
 from quorate.programs.rounds.packer import Packer
 from quorate.proofs.loop import Loop
@@ -94,7 +98,7 @@ class Protections:
             )
         self.hides_data = self.has_noise or self._settings.secure_aggregation
         # Adagrad has a state from the start.
-        self._has_own_weights = any(
+        self.has_own_weights = any(
             _count_optimizer_steps(each) if isinstance(each, torch.optim.Adagrad) else each.state
             for each in script.optimizers
         )
@@ -102,6 +106,9 @@ class Protections:
         if audited is not None or self._settings.audits:
             self._trainee = _make_trainee(audited, script, parts)
         self._noisy_steps: opacus.NoisySteps | None = None
+        self.ledger: OwnLedger | None = None
+        """That of a party with `privacy` or Opacus."""
+        self.paid_model: PaidModel | None = None
         self._holder: Holder | None = None
         self.counts: dict[str, tuple[float, ...]] = {}
         """What the parties have counted together, which a new server gets back."""
@@ -118,9 +125,33 @@ class Protections:
         if self.has_noise:
             self._noisy_steps = opacus.NoisySteps(self._script, samplers, stack)
             lines.append(opacus.NOTICE)
+            if not invitation.is_shared and invitation.identity.bundle is not None:
+                self.ledger = OwnLedger(None, invitation, stack)
         if self.has_noise or self._settings.privacy is not None:
             self._parts.fix_buffers()
         return lines
+
+    def require_whole_account(self, welcome: Welcome) -> None:
+        """Raise if this worker may have spent more than its ledger, or its accountant of Opacus, knows."""
+        if self.ledger is not None:
+            self.ledger.join(welcome.training, welcome.ledgers)
+        if self._noisy_steps is None:
+            return
+        optimizers = self._script.noisy_optimizers
+        if self.ledger is not None:
+            ledger = OpacusLedger(self.ledger.ledger)
+            self._noisy_steps.pay = ledger.pay
+            for optimizer in optimizers:
+                ledger.compare(optimizer)
+        elif welcome.step and welcome.has_predecessor and not welcome.is_last:
+            accountant, _ = find_accountant(optimizers[0])
+            if accountant is None or not accountant.history:
+                raise QuorateError(
+                    f"this worker joins at step {welcome.step} after another has left, but Opacus's accountant knows no"
+                    " earlier step. A shared secret or a variable has no ledger that could tell of them",
+                    "give each worker a file of its own: quorate federation invite FOLDER NAME --out NAME.json; or"
+                    " load the accountant's state before the `with`",
+                )
 
     def _get_holder(self, worker: int) -> Holder:
         with self._lock:
@@ -138,7 +169,7 @@ class Protections:
             holder = self._get_holder(worker)
             holder.take_number(worker)
             changes["holder"] = holder.key.hex()
-            if self._has_own_weights and hello.version < 0:
+            if self.has_own_weights and hello.version < 0:
                 changes |= {"checksum": 0, "crc": 0}
         return hello.model_copy(update=changes)
 
@@ -147,6 +178,8 @@ class Protections:
         try:
             if self._holder is not None and question.topic in ("survivors", "sum"):
                 tensors = self._holder.reply(question.topic, request)
+            elif self.paid_model is not None and question.topic == PAID_MODEL:
+                tensors = self.paid_model.reply()
             elif self._audited is not None and question.topic == OPENING:
                 tensors = self._audited.open(request)
             else:
@@ -172,7 +205,7 @@ class Protections:
         """Return the packer of all updates; see `MaskingPacker`."""
         packer = Packer()
         if self._settings.secure_aggregation:
-            packer = MaskingPacker(self._get_holder(worker), self._has_own_weights, self._warn, get_factor)
+            packer = MaskingPacker(self._get_holder(worker), self.has_own_weights, self._warn, get_factor)
         if self._trainee is not None:
             self._audited = AuditedPacker(packer, self._trainee, worker, self._signer, self._settings)
             return self._audited

@@ -92,7 +92,10 @@ class ServerTransport:
         self._has_room_for_sharing = partial(has_room_for_sharing, parts.setup.make_layout(), parts.parameters.device)
         self._protections = Protections(script, parts, audited, self.processes.warn)
         arguments = (own, script, self.processes, self._ask, self._protections.counts)
-        self._party = FederatedParty(*arguments) if privacy is None else PrivateParty(privacy, *arguments)
+        if privacy is None:
+            self._party = FederatedParty(*arguments)
+        else:
+            self._party = PrivateParty(privacy, self._protections, *arguments)
         self.party = self._party.party
         self.common = ServerModel(script, self.processes, self._party.validator)
         self.passes = self.common
@@ -160,7 +163,10 @@ class ServerTransport:
             link, model = run.connect(invitation, seeds, self._timeout, self._protections, stack)
             identity = link.wait_for_identity()
             if self.party.own is not None:
-                self._record = PartyRecord(invitation, run.settings, self._party, lambda: link.claim)
+                own = self._protections.ledger
+                self._record = PartyRecord(
+                    invitation, run.settings, self._party, own and own.ledger, lambda: link.claim
+                )
         (self._number,) = team.wait_for_numbers([identity.number])
         run.number = to_worker(self._number)
         list_schedulers = partial(self._objects.list_schedulers, optimizers)
@@ -191,13 +197,9 @@ class ServerTransport:
         packer = self._protections.make_packer(run.number, lambda: self.party.weight)
         self._party.holder = self._protections.find_holder(run.number)
         welcome = run.begin_rounds(model, self._describe, packer, stack)
+        self._protections.require_whole_account(welcome)
         if not self._protections.has_noise:
             return welcome.same_generator, welcome.same_samplers, welcome.warms_up, welcome.scale
-        if welcome.step and not welcome.is_last:
-            run.warn(
-                f"this worker joins at step {welcome.step}, but Opacus counts only its further steps; if the same data"
-                " have trained before, epsilon is too low unless the script has loaded the accountant's state"
-            )
         return False, False, welcome.warms_up, welcome.scale  # no server may choose its seeds
 
     def _describe(self) -> Mapping[str, Any]:
@@ -209,6 +211,8 @@ class ServerTransport:
             "follows_validation": self.processes.has_left and self._party.validator.has_just_pooled,
             "entry_seconds": self._gpu.entry_seconds,
             "lacks_room": self.may_average and self.party.own is None and not self._has_room_for_sharing(),
+            "standing": self._party.describe_standing(),
+            "ledger": None if self._protections.ledger is None else self._protections.ledger.make_mark(),
         }
         return self._protections.withhold(fields | self._rates.describe(self._party.list_rates()))
 

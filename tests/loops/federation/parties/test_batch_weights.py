@@ -118,9 +118,11 @@ def test_parties_with_alike_data_take_local_steps_only_if_their_denominators_are
 
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
-def test_no_denominator_is_sent_if_a_party_has_opacus(world):
+def test_no_denominator_is_sent_if_a_party_has_opacus(world, monkeypatch, tmp_path):
     from opacus import GradSampleModule
     from opacus.optimizers import DPOptimizer
+
+    monkeypatch.chdir(tmp_path)  # for the ledger
 
     case = Case("classes", steps=2)
 

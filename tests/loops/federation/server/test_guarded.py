@@ -9,7 +9,7 @@ import torch
 
 from quorate.loops.federation.audits.periods import CLAIM, END
 from quorate.loops.federation.server import guarded
-from quorate.loops.federation.server.parties import make_server
+from quorate.loops.federation.server.kinds import make_server
 from quorate.programs.rounds.coding import as_messages
 from quorate.programs.rounds.messages import Arrival, Farewell, Hello, Pace, Packet, Question, Reply, Update, Upload
 from quorate.programs.rounds.rule import Contribution

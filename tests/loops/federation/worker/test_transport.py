@@ -98,11 +98,18 @@ def test_new_seeds_depend_on_the_runs_seed_the_worker_and_its_first_step(make_pr
     assert len(seeds) == 4
 
 
+def test_a_replacement_with_opacus_and_without_a_ledger_is_refused(make_process):
+    process = make_process(step=7, has_predecessor=True)
+    process.optimizers = [DPOptimizer(process.optimizers[0])]
+    with pytest.raises(QuorateError, match="accountant knows no earlier step"):
+        process.join()
+
+
 @pytest.mark.parametrize(("step", "is_last"), [(0, False), (7, False), (7, True)])
 def test_with_opacus_the_server_chooses_no_seed_and_gets_no_logged_value(make_process, step, is_last):
-    process = make_process(step=step, is_last=is_last, same_generator=True, same_samplers=True, has_predecessor=True)
+    process = make_process(step=step, is_last=is_last, same_generator=True, same_samplers=True)
     process.optimizers = [DPOptimizer(process.optimizers[0])]
-    with warns("has ended already" if is_last else "joins at step 7, but Opacus", when=step):
+    with warns("has ended already", when=is_last):
         process.join()
     quorate.log(loss=1.0)
     process.step()
@@ -189,6 +196,8 @@ def test_an_update_describes_the_script(make_process):
         "samples": 24,
         "passes": 0.0,
         "follows_validation": False,
+        "standing": None,
+        "ledger": None,
         "rate": 2.0,
         "scale": None,
         "cursor": None,
