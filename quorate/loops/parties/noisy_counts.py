@@ -147,7 +147,10 @@ def _estimate(form: Form, noisy: Tensor, deviation: float) -> tuple[float, list[
 def _measure_noise(form: Form, noisy: Tensor, value: float, deviation: float) -> float:
     """Return the root mean square by which more noise moves a metric (a parametric bootstrap)."""
     draws = torch.Generator().manual_seed(0)  # this noise protects nothing
-    cells = _drop_empty_groups(form, noisy, deviation).flatten()
+    cells = _drop_empty_groups(form, noisy, deviation)
+    if form.kind != "c_index":  # negative counts would hold a metric at its limit in most trials
+        cells = _project(cells)
+    cells = cells.flatten()
     trials = cells + deviation * torch.randn(_TRIALS, len(cells), generator=draws, device="cpu")
     values = [_estimate(form, each, deviation)[0] for each in trials]
     squares = [(each - value) ** 2 for each in values if not isnan(each)]

@@ -89,7 +89,7 @@ class Auc(_Ranking):
 
     The result is that of `sklearn.metrics.roc_auc_score`, except that scores within one of 256 bins count as equal.
     The bins follow the quantiles of all parties' scores. A party's rows may all have the same class. With `privacy`,
-    there are 17 fixed bins instead, which suit probabilities and logits.
+    there are 18 fixed bins instead, which suit probabilities and logits.
 
     Args:
         labels: 1 for each positive row, and 0 for each negative one.
