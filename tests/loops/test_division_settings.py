@@ -10,6 +10,8 @@ from quorate.loops.division_settings import DivisionSettings
 
 
 def read(program, federation, **settings):
+    if federation is not None:
+        settings["workers"] = 2
     return _read_division(_read_settings(program, None, federation, settings), settings)
 
 
