@@ -158,6 +158,10 @@ class RoundRule:
         ready = self._list_ready(self._find_next_step() or 0)
         return [each for each in self.awaited if each in self._present and each not in ready]
 
+    def is_called_to_end(self, worker: int) -> bool:
+        """Return whether a worker has been told that only the last round is left."""
+        return worker in self._present and self._present[worker].is_called_to_end
+
     def make_empty_round(self, is_last: bool) -> Round:
         """Return a round without changes, by which the workers learn of another pace, or of the run's end."""
         contributions: dict[int, dict[int, Contribution]] = {each: {} for each in range(self.pace.fragments)}

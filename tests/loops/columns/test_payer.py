@@ -25,7 +25,10 @@ def account(tmp_path, monkeypatch):
     monkeypatch.setattr(payer, "choose_preparation_noise", lambda settings: 10.0)
     charges = []
     return SimpleNamespace(
-        path=tmp_path / "ledger", charges=charges, charge=charges.append, count_possible=lambda release, most: most
+        path=tmp_path / "ledger",
+        charges=charges,
+        charge=lambda release, parties: charges.append(release),
+        count_possible=lambda release, most: most,
     )
 
 

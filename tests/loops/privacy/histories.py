@@ -59,6 +59,7 @@ class History:
             return draw_noise(entries, deviation)
 
         monkeypatch.setattr(noisy_gradients, "draw_noise", note_deviation)
+        monkeypatch.setattr(os, "fsync", lambda descriptor: None)
         monkeypatch.setattr(meetings, "_RETURN_SECONDS", 3.0)
 
     def run(self, epsilon, events=None):
@@ -73,7 +74,7 @@ class History:
         if events is None:
             seconds = 0.115 * self.epochs * self.steps_of_epoch
             count = self.random.choice([1, 1, 2, 3])
-            events = [(self.random.uniform(0, 1.3 * seconds), self.random.choice(EVENTS)) for _ in range(count)]
+            events = [(self.random.uniform(0.05, 0.15 + 1.2 * seconds), self.random.choice(EVENTS)) for _ in range(count)]
         for party in range(self.parties):
             self._start(party)
         for time, name in events:

@@ -65,6 +65,9 @@ class Host(Archive, Protocol):
     def lacks_paid_steps(self) -> bool:
         """Whether the server is about to take a party's weights."""
 
+    def has_missed_round(self, worker: int) -> bool:
+        """Return whether a worker will join no further round before its loop ends, though another has reached one."""
+
     def list_known(self) -> Collection[int]:
         """Return the workers that have taken part in the run."""
 
@@ -333,6 +336,8 @@ class Meetings:
 
         A round that needs further local steps of the paused workers can't end before the pause does.
         """
+        if self._shares_gradients and any(map(self._host.has_missed_round, paused)):
+            return False
         are_enough = len(paused) >= self._method.needed_updates
         needs_paused = self._host.lacks_updates and are_enough and not self._shares_gradients
         return self._host.has_open_round and not needs_paused

@@ -53,6 +53,7 @@ class Payer:
     def __init__(self, account: Account, request: Request, own: OwnColumns, people: Sequence[int]) -> None:
         assert request.privacy is not None
         self._account = account
+        self._parties = request.workers
         self._release = Release(choose_preparation_noise(request.privacy))
         self._compute = partial(compute_with_noise, request, own, people, self._release.noise_multiplier)
         self._path = account.path.with_name(f"{account.path.name}.prepared")
@@ -96,7 +97,7 @@ class Payer:
 
     def _pay(self, name: str) -> Randomness:
         if name not in self._receipts.paid:
-            self._account.charge(self._release)
+            self._account.charge(self._release, self._parties)
             self._receipts.paid.append(name)
             self._receipts.unfinished += 1
             self._write()

@@ -175,6 +175,11 @@ class PartiesServer(GuardedServer):
         """See `Host`."""
         return False
 
+    def has_missed_round(self, worker: int) -> bool:
+        """See `Host`."""
+        furthest = max(each.reached for each in self._present.values())
+        return self._rule.is_called_to_end(worker) and self._present[worker].reached < furthest
+
     def list_known(self) -> Collection[int]:
         """Return the workers that have taken part in the run."""
         return sorted({*self.record.workers, *self._members})
