@@ -63,6 +63,8 @@ class Writes:
         self._counted: set[str] = set()  # the parameters to which PyTorch has counted a write before the last step
         self._recurring: set[str] = set()
         self._moving: dict[str, int] = {}  # the last repeats in a row that have changed each of these
+        self._sizes: dict[str, tuple[float, float]] = {}  # after the last step
+        self._shrunk: dict[str, list[float]] = {}  # the lengths after the last writes in a row that have shrunk each
         self._single: dict[str, int] = {}  # the step after which each was changed, until that happens again
 
     def _list_parts(self) -> list[Tensor]:
@@ -96,6 +98,7 @@ class Writes:
         """Note the weights at the end of a step. The sums are taken only while a write could matter."""
         self._sums = None
         self._writes = {name: count_writes(each) for name, each in self._get_trained().items()}
+        self._sizes = {name: self._measure_sizes(name) for name in self._list_shortened()}
         self._reports_any_change = self._steps == 1 or self._stretch != 1 or bool(self._single)
         if self._writes and (self._reports_any_change or self._expects_swaps):
             self._remembered += 1
@@ -119,10 +122,12 @@ class Writes:
         """Accept any change until the end of the next step."""
         self._sums = None
         self._writes = {}
+        self._sizes = {}
 
     def compare(self, extrapolates: bool = False, is_last: bool = False) -> None:
         """Note the changes since `remember`, and raise a `QuorateError` if one will not stay as it is."""
         trained = self._get_trained()
+        self._watch_shrinking()
         is_counted = {name: count_writes(trained[name]) != before for name, before in self._writes.items()}
         # Only the values tell a write from weights that were swapped in for a validation, and out again.
         self._has_counted_write |= any(is_counted.values())
@@ -151,19 +156,43 @@ class Writes:
     @contextmanager
     def watch_repeat(self) -> Iterator[None]:
         """Enclose a step without an update. A constraint holds already, so only a write such as a decay changes it."""
-        names = self._recurring & self.written if self._stretch != 1 else ()
-        before = {name: self._measure_length(name) for name in names}
+        before = {name: self._measure_length(name) for name in self._list_shortened()}
         yield
         for name, length in before.items():
             rounding = 4 * torch.finfo(self._get_trained()[name].dtype).eps
             has_moved = not isclose(self._measure_length(name), length, rel_tol=rounding)
             self._moving[name] = self._moving.get(name, 0) + 1 if has_moved else 0
             if self._moving[name] == _STEPS_TO_RECUR:
-                self._refuse(
-                    f"the script moves `{name}` outside the optimizer in every step, as a weight decay does. A stream"
-                    " lets only a part of that reach the average",
-                    'use the optimizer\'s `weight_decay`, or the program "synchronous_sgd"',
-                )
+                self._refuse_decay(name)
+
+    def _list_shortened(self) -> set[str]:
+        """Return the parameters that the script writes again and again, while only a part of each change counts."""
+        return self._recurring & self.written & self._get_trained().keys() if self._stretch != 1 else set()
+
+    def _watch_shrinking(self) -> None:
+        """Refuse writes that multiply a whole parameter by a number, unless they restore one length."""
+        for name, (length, largest) in self._sizes.items():
+            new_length, new_largest = self._measure_sizes(name)
+            rounding = 4 * torch.finfo(self._get_trained()[name].dtype).eps
+            loss = 1 - new_length / length if length else 0.0
+            is_scaled = loss > rounding and isclose(1 - new_largest / largest, loss, rel_tol=0.01, abs_tol=rounding / 2)
+            lengths = self._shrunk[name] = [*self._shrunk.get(name, ()), new_length] if is_scaled else []
+            if len(lengths) == _STEPS_TO_RECUR:
+                del self._shrunk[name]
+                if not isclose(min(lengths), max(lengths), rel_tol=rounding):
+                    self._refuse_decay(name)
+
+    def _refuse_decay(self, name: str) -> None:
+        self._refuse(
+            f"the script moves `{name}` outside the optimizer in every step, as a weight decay does. A stream lets only"
+            " a part of that reach the average",
+            'use the optimizer\'s `weight_decay`, or the program "synchronous_sgd"',
+        )
+
+    def _measure_sizes(self, name: str) -> tuple[float, float]:
+        """Return a parameter's length, and its largest magnitude."""
+        values = get_local(self._get_trained()[name]).detach()
+        return self._measure_length(name), float(values.abs().max()) if values.numel() else 0.0
 
     def _measure_length(self, name: str) -> float:
         return float(torch.linalg.vector_norm(get_local(self._get_trained()[name]).detach()))

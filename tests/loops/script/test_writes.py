@@ -51,6 +51,25 @@ def test_a_write_in_a_stream_must_recur(weights, writes, later, is_refused):
     assert writes.written == {"second"}
 
 
+@pytest.mark.parametrize(
+    ("write", "is_refused"),
+    [
+        (lambda weight: weight.mul_(0.9999), True),
+        (lambda weight: weight.data.sub_(0.01 * weight), True),
+        (lambda weight: weight.div_(weight.norm()), False),
+        (lambda weight: weight.clamp_(max=4), False),
+    ],
+)
+def test_a_decay_is_refused_without_repeats_but_a_constraint_is_not(weights, writes, write, is_refused):
+    with pytest.raises(QuorateError, match="as a weight decay does") if is_refused else nullcontext():
+        for _ in range(30):
+            writes.compare()
+            weights["second"].add_(0.1)
+            writes.note_update(2)
+            writes.remember()
+            write(weights["second"])
+
+
 def test_a_bound_that_is_imposed_in_every_step_may_be_reached_once(weights, writes):
     for step in range(30):
         take_steps(writes, 1, stretch=2)
