@@ -383,6 +383,14 @@ def test_a_model_that_keeps_something_of_its_batches_is_refused(problem):
         take_sum(STATEFUL[problem](), classify, make_rows())
 
 
+@pytest.mark.parametrize("place", [20, 32])
+def test_a_cox_loss_with_one_event_among_many_rows_is_refused(place):
+    rows = [(x, torch.tensor(float(number == place))) for number, x in enumerate(torch.randn(33, 4))]
+    loss = on_batch(lambda m, x, events: ((m(x)[:, 0].logsumexp(0) - m(x)[:, 0]) * events).mean())
+    with pytest.raises(QuorateError, match=OTHER_ROWS):
+        take_sum(nn.Linear(4, 1), loss, rows)
+
+
 def test_padding_that_reaches_the_loss_is_refused():
     loss = on_batch(lambda m, x, n, y: functional.cross_entropy(m(x).tanh().mean(1), y))
     with pytest.raises(QuorateError, match="padding that is not masked"):

@@ -66,7 +66,7 @@ class _Result(NamedTuple):
 
 
 def _evaluate(program: Program, trained: Sequence[Tensor], load: Callable[[], Leaves]) -> _Result:
-    with program.restore_attributes(), _NoChance(), torch.enable_grad():
+    with program.restore_attributes(), _NoChance(), torch.enable_grad():  # type: ignore[no-untyped-call]
         loss = program.run(load(), is_precise=True)
         found = compute_gradient(loss, trained)
     parts = [found[number] if number in found else torch.zeros_like(each) for number, each in enumerate(trained)]

@@ -61,4 +61,4 @@ class ClassWeights(CallMode):
         typical = (weights > 0).sum() / torch.where(weights > 0, 1 / weights, 0).sum()
         self.own = self.own / typical
         self.largest = self.largest / typical
-        return loss + (self.own - 1) * (loss - loss.detach())  # which scales only the gradient
+        return loss.add((self.own - 1) * (loss - loss.detach()))  # which scales only the gradient

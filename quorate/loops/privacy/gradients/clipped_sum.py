@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from itertools import batched
-from math import isfinite
+from math import ceil, isfinite
 from typing import Any
 
 import numpy as np
@@ -206,7 +205,7 @@ class ClippedSum:
         try:
             trained = [each for each in self._trained if each.requires_grad]
             with torch.enable_grad():
-                _NoGradient.apply(loss.detach(), *trained).backward()  # type: ignore[no-untyped-call]
+                _NoGradient.apply(loss.detach(), *trained).backward()
         finally:
             self._is_own_pass = False
 
@@ -293,8 +292,10 @@ class ClippedSum:
         if not self._may_change:
             self._witness.require_same(batch.witness)
         if losses and batch.shows_drawn and not self._explains(torch.cat(losses), loss):
-            for people in batched(batch.draw.rows, _COMPARED, strict=False):
-                self._compare(batch.collator, people, factor)
+            people = batch.draw.rows
+            parts = ceil(len(people) / _COMPARED)
+            for first in range(parts):  # so that none has only one person
+                self._compare(batch.collator, people[first::parts], factor)
             self._is_plain_mean = False  # it has weights or dropout
 
     def _explains(self, losses: Tensor, loss: float) -> bool:

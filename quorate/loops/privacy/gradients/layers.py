@@ -19,6 +19,12 @@ def widen(tensor: Tensor) -> Tensor:
     return tensor.to(torch.promote_types(tensor.dtype, torch.float32))
 
 
+def _measure(tensor: Tensor) -> Tensor:
+    """Return the lengths along the last axis."""
+    lengths: Tensor = torch.linalg.vector_norm(tensor, dim=-1)
+    return lengths
+
+
 def _drop(tensor: Tensor, is_dropped: Tensor | None) -> Tensor:
     """Return zeros for some people; a factor of 0 would leave their NaN."""
     if is_dropped is None:
@@ -37,7 +43,7 @@ class Whole(NamedTuple):
 
     def compute_squares(self) -> Tensor:
         """Return the squared norms (c,)."""
-        return torch.linalg.vector_norm(self.gradients, dim=1).square()
+        return _measure(self.gradients).square()
 
     def add_to(self, total: Tensor, factors: Tensor, is_dropped: Tensor | None) -> None:
         """Add the gradients, each times its factor (c,), to a tensor of the parameter's shape."""
@@ -57,7 +63,7 @@ class Products(NamedTuple):
     def compute_squares(self) -> Tensor:
         """See `Whole`."""
         inputs, gradients = self
-        lengths = torch.linalg.vector_norm(inputs, dim=2) * torch.linalg.vector_norm(gradients, dim=2)
+        lengths = _measure(inputs) * _measure(gradients)
         if inputs.shape[1] == 1:
             return lengths[:, 0].square()
         squares = (torch.bmm(inputs, inputs.mT) * torch.bmm(gradients, gradients.mT)).sum((1, 2))

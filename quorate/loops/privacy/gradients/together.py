@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 from torch.autograd.graph import GradientEdge, get_gradient_edge
-from torch.nn import functional
+from torch.nn import functional, grad
 
 from quorate.core import torch_internals as internals
 from quorate.loops.privacy.gradients.class_weights import ClassWeights
@@ -168,10 +168,10 @@ class _PeopleMode(ClassWeights):
         people, rows = inputs.shape[:2]
         flat = inputs.flatten(0, 1)
         kept = flat.detach()
-        find_gradient = partial(getattr(torch.nn.grad, f"conv{dimensions}d_weight"), **options)
+        find_gradient = partial(getattr(grad, f"conv{dimensions}d_weight"), **options)
 
         def to_channels(tensor: Tensor) -> Tensor:
-            return widen(tensor).unflatten(0, (people, rows)).transpose(0, 1).flatten(1, 2)
+            return widen(tensor).reshape(people, rows, *tensor.shape[1:]).transpose(0, 1).flatten(1, 2)
 
         def convert(gradients: Tensor) -> list[tuple[int | None, Gradients]]:
             shape = (people * len(weight), *weight.shape[1:])
