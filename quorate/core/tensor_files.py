@@ -41,8 +41,13 @@ def _describe_dtype(dtype: torch.dtype) -> tuple[str, int]:
     return sample["dtype"], sample["shape"][0]
 
 
-def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str] | None = None) -> None:
+def write_tensors(
+    path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str] | None = None, private: bool = False
+) -> None:
     """Write a safetensors file atomically. The tensors may share memory, and may be on any device.
+
+    Args:
+        private: Whether only the owner may read the file.
 
     Raises:
         WriteError: If the file can't be written.
@@ -62,7 +67,7 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[s
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
     text += b" " * (-len(text) % 8)
     content = (piece for name in names for piece in iterate_bytes(tensors[name]))
-    write_atomically(path, chain([len(text).to_bytes(8, "little"), text], content))
+    write_atomically(path, chain([len(text).to_bytes(8, "little"), text], content), private)
 
 
 def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:

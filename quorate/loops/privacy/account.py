@@ -15,7 +15,7 @@ from quorate.privacy.differential import accounting
 from quorate.privacy.differential.accounting import Release
 
 _PREPARATION = 0.1  # of the inverse variance that epsilon allows; the training then needs 5 % more noise
-_LEAST_REST = 0.02  # of epsilon; it would need fifty times the noise
+_LEAST_REST = 1 / 8  # of a run's inverse variance; an earlier run may have left a tenth for its validations
 _WASTE = 2.0  # times the least possible noise, from which on a batch is too small
 
 Releases = Mapping[Release, float]
@@ -75,14 +75,15 @@ class Account:
         )
 
     def choose_noise(self, release: Release, times: int, reserve: Releases, prepared: Releases) -> float | None:
-        """Return the noise multiplier with which some releases spend the run's share; None if next to nothing is left.
+        """Return the noise multiplier with which some releases spend the run's share; None if too little is left.
 
         Args:
             reserve: What must still fit afterwards.
             prepared: What this run has spent before, which is part of its share.
         """
         settings = self._settings
-        if self.compute_epsilon() > (1 - _LEAST_REST) * self.limit:
+        least_noise = find_least_noise(settings.model_copy(update={"epsilon": self.limit}))
+        if not self.count_possible(Release(least_noise / sqrt(_LEAST_REST)), 1):
             return None
         spent = accounting.total(self._get_releases(), reserve)
         noise = accounting.find_noise(spent, release, times, settings.delta, self.limit)

@@ -220,7 +220,7 @@ def test_a_second_run_has_only_what_the_first_has_left(world, monkeypatch):
     start(world)
     world.run()
     second = type(world)(monkeypatch)
-    start(second, privacy={"epsilon": 0.95})
+    start(second)
     with pytest.raises(RunError, match="too little of `epsilon` is left"):
         second.run()
     third = type(world)(monkeypatch)

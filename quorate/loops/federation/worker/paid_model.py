@@ -58,7 +58,7 @@ class PaidModel:
     def keep(self, origin: Origin, parameters: Tensor) -> None:
         """Take parameters (d,) that nobody changes later, and return once they are on the disk."""
         self._kept = (origin, parameters)
-        write_tensors(self._file, {PARAMETERS: parameters}, {"origin": origin.model_dump_json()})
+        write_tensors(self._file, {PARAMETERS: parameters}, {"origin": origin.model_dump_json()}, private=True)
 
     def reply(self) -> Tensors:
         """Return the weights for the server."""

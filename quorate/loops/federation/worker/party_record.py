@@ -46,7 +46,7 @@ class _History(BaseModel):
     starts: int = 0
     held_out: int = 0
     has_predictions: bool = False
-    has_noisy_results: bool = Field(False, exclude_if=operator.not_)
+    has_noisy_results: bool = Field(default=False, exclude_if=operator.not_)
 
     @property
     def has_exact_results(self) -> bool:

@@ -52,7 +52,7 @@ class PrivateParty(FederatedParty):
         self._protections = protections
         self._history = hashlib.sha256()
         self._weights: Mapping[str, Tensor] = {}  # a copy, after the last sum or merge
-        self._computed = ("", self._weights)  # the history and the weights for which the present gradients are
+        self._computed: tuple[str, Mapping[str, Tensor]] = ("", {})  # the history and weights of the gradients
         self._renamed: dict[str, str] = {}  # the digest that a new roll has given to that history
         self._sums = 0
         self._has_new_sum = False

@@ -164,9 +164,8 @@ class ServerTransport:
             identity = link.wait_for_identity()
             if self.party.own is not None:
                 own = self._protections.ledger
-                self._record = PartyRecord(
-                    invitation, run.settings, self._party, own and own.ledger, lambda: link.claim
-                )
+                ledger = None if own is None else own.ledger
+                self._record = PartyRecord(invitation, run.settings, self._party, ledger, lambda: link.claim)
         (self._number,) = team.wait_for_numbers([identity.number])
         run.number = to_worker(self._number)
         list_schedulers = partial(self._objects.list_schedulers, optimizers)
