@@ -49,6 +49,7 @@ MAY_WAIT = (
     "loops/federation/parties/validator.py",
     "loops/federation/parties/worker.py",
     "loops/federation/worker/departure.py",
+    "loops/federation/worker/private_party.py",
     "loops/ddp/",
     "loops/group/",
     "exchange/collectives/",

@@ -35,7 +35,7 @@ class Guarantee(BaseModel):
     max_grad_norm: Annotated[float, Field(gt=0)] = 1.0
     colluding: Annotated[int, Field(ge=0)] = 1
     has_people: bool = False
-    share: Annotated[float, Field(gt=0, le=1)] = 1.0
+    share: Annotated[float, Field(gt=0, le=1, exclude_if=lambda share: share == 1)] = 1.0
 
     @property
     def unit(self) -> str:

@@ -72,11 +72,9 @@ class History:
         self.paid = Counter()
         self.failures = 0
         if events is None:
-            seconds = 0.115 * self.epochs * self.steps_of_epoch
+            end = 0.15 + 0.138 * self.epochs * self.steps_of_epoch
             count = self.random.choice([1, 1, 2, 3])
-            events = [
-                (self.random.uniform(0.05, 0.15 + 1.2 * seconds), self.random.choice(EVENTS)) for _ in range(count)
-            ]
+            events = [(self.random.uniform(0.05, end), self.random.choice(EVENTS)) for _ in range(count)]
         for party in range(self.parties):
             self._start(party)
         for time, name in events:

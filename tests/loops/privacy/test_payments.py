@@ -70,7 +70,7 @@ def test_a_latecomers_rows_leave_the_steps_as_long_as_they_were(world, rows):
 
 def test_the_others_go_on_when_a_latecomers_budget_ends(world):
     start(world, epochs=4)
-    spend_before(world.start(train, 3, at=0.15, epochs=4), 5.0)
+    spend_before(world.start(train, 3, at=0.3, epochs=4), 5.0)
     with pytest.warns(QuorateWarning, match="further steps lack its rows"):
         runs = world.run()
     assert 0 < len(list_steps(3)) < 7
