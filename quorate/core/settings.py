@@ -469,7 +469,8 @@ class PrivacySettings(_Settings):
             to fit the clients that the server knows. A client with more samples that connects later joins the next
             round, or restarts a round that needs it.
         results_by_client: whether a client sends the server metrics and statistics about itself alone, and its loss
-            although noise protects it. None: in a real federation, only without secure aggregation and noise.
+            although noise protects it. None: in a real federation, only without secure aggregation and noise, or if
+            the recipe has `site_effects` or `leave_one_site_out`.
         min_clients: minimum number of updates in a sum; clients and key holders refuse to reveal a sum of fewer.
         members: public keys of the clients that may take part, 64 hexadecimal digits each, by number; None: the first
             key of each client is accepted, and later ones that its certificate signs.

@@ -46,6 +46,7 @@ from quorate.federated.pooled_measures import SUMS, PooledMeasure, find_pooled_m
 from quorate.federated.private_updates import (
     equal_weights,
     find_privacy,
+    keeps_results,
     private_updates,
     train_privately,
     withholds_losses,
@@ -172,8 +173,7 @@ class Client:
     @property
     def keeps_results(self) -> bool:
         """Whether metrics and statistics about a single client stay with it."""
-        privacy = find_privacy(self.uplink)
-        return privacy is not None and privacy.settings._keeps_results
+        return keeps_results(find_privacy(self.uplink))
 
     @cached_property
     def statistics(self) -> SiteStatistics:

@@ -124,6 +124,11 @@ def hides_losses(privacy: Privacy | None) -> bool:
     return adds_noise or privacy.settings.example_noise_multiplier > 0
 
 
+def keeps_results(privacy: Privacy | None) -> bool:
+    """Return whether metrics and statistics about a single client stay with it."""
+    return privacy is not None and privacy.settings._keeps_results
+
+
 def withholds_losses(privacy: Privacy | None) -> bool:
     """Return whether replies have no loss: with `hides_losses`, and also if only the server adds noise, on request."""
     return hides_losses(privacy) or (

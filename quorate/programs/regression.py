@@ -22,6 +22,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Server
+from quorate.federated.private_updates import find_privacy, keeps_results
 from quorate.federated.statistics.catalog import build_statistics
 from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
@@ -181,7 +182,7 @@ async def regression(
 
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
     details = Details(fit)
-    for result, step in details.list_steps(screening, study):
+    for result, step in details.list_steps(screening, study, keeps_results(find_privacy(exchange))):
         await run_unless_withheld(result, step)
     description = None
     if study.describe is not False:

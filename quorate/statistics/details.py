@@ -9,7 +9,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
 from quorate.statistics import Procedure, Statistic, cohort, survival
 from quorate.statistics.checks.findings import Finding, check_data
-from quorate.statistics.checks.query import Profiles
+from quorate.statistics.checks.query import ProfileCounts, Profiles, ProfileSums, Verdicts
 from quorate.statistics.curve_bounds import TOLERANCE
 from quorate.statistics.disclosure.answers.exits import Grid
 from quorate.statistics.grid_counts import GridTests
@@ -61,10 +61,11 @@ def build_statistics(
         of_model += [BaselineHazards(design, study.risk_at), BaselineBounds(design, study.risk_at, grid)]
         if study.describe is False:  # otherwise, the curves have it
             of_cohort.append(GridTests(grid, sites))
+    checks: list[Statistic] = [Profiles(schema), ProfileCounts(schema), ProfileSums(schema), Verdicts(schema)]
     return (
         of_model,
         of_cohort,
-        [Profiles(schema), Removed(schema), Ungrouped(schema, cohort._list_groups(schema, study))],
+        [*checks, Removed(schema), Ungrouped(schema, cohort._list_groups(schema, study))],
     )
 
 
@@ -85,12 +86,14 @@ class Details:
     exclusions: tuple[Exclusion, ...] = ()
     notes: list[str] = field(default_factory=list)
 
-    def list_steps(self, screening: Screening, study: StudySettings) -> Iterator[tuple[str, Procedure[None]]]:
+    def list_steps(
+        self, screening: Screening, study: StudySettings, keeps_results: bool = False
+    ) -> Iterator[tuple[str, Procedure[None]]]:
         """Yield the procedures with their results' names. Each must have run before the next one is taken."""
         design = self.fit.model.problem.design
         min_cell = screening.tighten(study).min_cell
         is_robust = needs_robust_errors(self.fit)
-        yield "checks of the data", self._store("findings", check_data(design.schema, min_cell))
+        yield "checks of the data", self._store("findings", check_data(design.schema, min_cell, keeps_results))
         yield "robust standard errors", self._store("fit", screening.run(add_robust_sums(self.fit, is_robust)))
         if study.unadjusted:
             fitting = screening.run(fit_unadjusted(design, min_cell, is_robust))

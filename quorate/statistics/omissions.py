@@ -18,14 +18,16 @@ from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Schema
 
 
-def list_omissions(study: Study, schema: Schema, settings: StudySettings, recoding: Recoding | None) -> list[str]:
+def list_omissions(
+    study: Study, schema: Schema, settings: StudySettings, recoding: Recoding | None, keeps_results: bool = False
+) -> list[str]:
     """Return notes on the results that are withheld or coarsened, apart from those that have a warning of their own."""
     min_cell = settings.min_cell if recoding is None else recoding.min_cell
     has_rules = recoding is not None and recoding.has_rules
     notes = list(_describe_curves(study.survival))
     if study.cohort is not None:
         notes += _describe_small_sites(study.cohort, has_rules)
-    results = list(dict.fromkeys(_list_results(study, settings, recoding)))
+    results = list(dict.fromkeys(_list_results(study, settings, recoding, keeps_results)))
     if results and min_cell > 1:
         notes.append(
             f"To protect groups of fewer than {min_cell} people, these results are withheld or coarsened:"
@@ -57,7 +59,9 @@ def _describe_small_sites(table: Cohort, has_rules: bool) -> Iterator[str]:
         )
 
 
-def _list_results(study: Study, settings: StudySettings, recoding: Recoding | None) -> Iterator[str]:
+def _list_results(
+    study: Study, settings: StudySettings, recoding: Recoding | None, keeps_results: bool
+) -> Iterator[str]:
     """Yield the names of the results that `min_cell` has withheld or coarsened."""
     if study.cohort is not None:
         kinds = _list_kinds(study.cohort, settings)
@@ -74,7 +78,7 @@ def _list_results(study: Study, settings: StudySettings, recoding: Recoding | No
     if any(each.rows is None for each in study.exclusions):
         yield "numbers of excluded rows"
     if study.regression is not None:
-        yield from _list_results_of_model(study.regression, len(study.sites))
+        yield from _list_results_of_model(study.regression, len(study.sites) > 1 and not keeps_results)
     for validation in study.validations:
         if "withheld" in validation.pooled.note:
             yield "some pooled metrics in `performance.csv`"
@@ -82,14 +86,14 @@ def _list_results(study: Study, settings: StudySettings, recoding: Recoding | No
             yield "some metrics of single sites in `performance.csv`"
 
 
-def _list_results_of_model(regression: Regression, sites: int) -> Iterator[str]:
+def _list_results_of_model(regression: Regression, expects_sites: bool) -> Iterator[str]:
     if regression.family != "linear" and regression.events is None:
         yield "the number of events"
     if any(each.note == "withheld" for each in regression.coefficients):
         yield "the intercept and the site effects"
     pooled = {each.time for each in regression.risks if each.site is None}
     by_site = {each.time for each in regression.risks if each.site is not None}
-    if sites > 1 and pooled != by_site:
+    if expects_sites and pooled != by_site:
         yield "risks by site"
 
 

@@ -62,8 +62,7 @@ async def await_welcome(call: Any, compare: Compare, log: Callable[[str], None],
 def comparison_reply(found: Sequence[Difference]) -> Compared:
     """Build the reply that tells the server which differences were found, without revealing data values."""
     wrong = [each for each in found if each.how != "odd"]
-    reasons = dict.fromkeys(each.public for each in wrong or found if each.public)
-    return Compared(why="; ".join(reasons)[:2000], ends=bool(wrong))
+    return Compared(why="; ".join(each.public for each in wrong or found)[:2000], ends=bool(wrong))
 
 
 def report_differences(found: Sequence[Difference], whose: str, log: Callable[[str], None]) -> None:

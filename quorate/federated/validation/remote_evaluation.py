@@ -28,7 +28,10 @@ from quorate.federated.validation.comparison import (
 
 _NAMES = ("loss", "accuracy")
 WITHHELD = "withheld"
-"""Key in a reply's `numbers` by which a client reports that it does not send its metric."""
+"""Key in a reply's `numbers` by which a client reports that its rules forbid sending its metric."""
+KEPT = "kept"
+"""Key in the `numbers` of a client that keeps its results: 1 if its metric is finite, and otherwise 0."""
+_IS_KEPT = " have their metric in their own log; to collect it, write `results_by_client = true` in their [privacy]"
 POOLED = "pooled data: not available in a real federation; simulate the recipe to compare"
 
 
@@ -45,8 +48,8 @@ async def compare(
         where: the run's folder, which holds the log of the rounds.
 
     Returns:
-        The `comparison` of `run.json`; see `summary`. Each client's values are in `clients.json`. None if the clients
-        keep their results, which are then in their own logs only.
+        The `comparison` of `run.json`; see `summary`. Each client's values are in `clients.json`. If the clients
+        keep their results, it has only the notes on problems, and is None without any.
     """
     rounds, counts = participation_counts(where, server.size)
     found, excluded = ClientMeasurements(), _never_accepted_clients(where)
@@ -62,12 +65,13 @@ async def compare(
         request = Request(rounds, {}, {"times": float(found.times), "rounds": float(rounds)}, "alone")
         selected = [client for client in sample if client not in excluded]
         found.alone = await _collect_metrics(server, request, selected, settings.patience, found.notes, evaluator.rises)
-    if clients.keeps_results:
-        return None
     if excluded:
         found.notes.append(
             f"without clients whose replies were never accepted: {', '.join(map(str, sorted(excluded)))}"
         )
+    if clients.keeps_results:
+        problems = ClientMeasurements(notes=[note for note in found.notes if not note.endswith(_IS_KEPT)])
+        return summary(problems, evaluator.name, evaluator.rises, "its own test data") if problems.notes else None
     if settings.pooled:
         found.notes.append(POOLED)
     content = {
@@ -111,12 +115,14 @@ async def _collect_metrics(
     def record_metric(reply: Reply) -> None:
         """Store the metric of a reply, or the reason why it has no usable one."""
         value = reply.numbers.get("value")
-        if value is None:
+        if value is None and KEPT not in reply.numbers:
             missing[reply.client] = "its rules withhold it" if reply.numbers.get(WITHHELD) else "it has no test data"
         elif reply.numbers.get("rises", rises) != rises:
             missing[reply.client] = (
                 f"it has measured its {_NAMES[not rises]}, not its {_NAMES[rises]}: compare its targets"
             )
+        elif value is None:
+            missing[reply.client] = _IS_KEPT if reply.numbers[KEPT] else "its measure is not finite"
         elif rises and value < 0:
             missing[reply.client] = f"its accuracy is {value:.4g}, which is impossible"
         else:
@@ -150,7 +156,9 @@ async def _collect_metrics(
             record_metric(answer)
     server.release(sorted(pending), request.round)
     missing |= dict.fromkeys(pending, "it did not reply in time")
-    notes += [f"{request.kind}: client {client}: {why}" for client, why in sorted(missing.items())]
+    notes += [f"{request.kind}: client {client}: {why}" for client, why in sorted(missing.items()) if why != _IS_KEPT]
+    if kept := sum(why == _IS_KEPT for why in missing.values()):
+        notes.append(f"{request.kind}: {kept} of {len(clients)} clients{_IS_KEPT}")
     if bounds:
         notes.append(f"{request.kind}: without their operators' approval, sites give accuracies within {max(bounds):g}")
     absent = [client for client in clients if client not in values and client not in missing]

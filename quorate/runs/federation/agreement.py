@@ -32,7 +32,7 @@ from quorate.engines.grpc.protocol import (
     differing_keys,
 )
 from quorate.federated.round_settings import least_samples
-from quorate.runs.federation.own_results import keep_differences
+from quorate.runs.federation.own_results import limit_comparisons
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
@@ -205,7 +205,7 @@ def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict
         return NOT_COMPARED
     compare: Compare = partial(differences, own, tells_counts=not recipe.privacy._hides_data)
     if recipe.privacy._keeps_results:
-        compare = keep_differences(compare, most=1)
+        compare = limit_comparisons(compare, most=1)
     return {COMPARES: 1.0}, compare
 
 

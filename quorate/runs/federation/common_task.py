@@ -34,7 +34,7 @@ from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
-from quorate.runs.federation.own_results import keep_differences
+from quorate.runs.federation.own_results import limit_comparisons
 from quorate.runs.federation.private_counts import count_noise_std, count_privacy_charges, describe_shared_columns
 from quorate.runs.federation.run_rules import EMPTY_QUESTION, ask_for_other_rules, read_columns
 from quorate.runs.federation.settled_features import require_requested_columns
@@ -201,9 +201,8 @@ async def agree_as_server(
         """Return the standard deviation of the noise in the summed counts of these columns."""
         return count_noise_std(recipe, len(columns)) * math.sqrt(wanted)
 
-    # A study has its own checks, for which the server needs a description of each site.
-    has_own_checks = not (recipe.plan(recipe.workers).trains or recipe.privacy._keeps_results)
-    compares = recipe.federation.compare_data and not has_own_checks
+    # A study has its own checks, which are the same in a simulation.
+    compares = recipe.federation.compare_data and recipe.plan(recipe.workers).trains
     known = False
     while True:
         async with sites.listening(address) as port:
@@ -501,7 +500,7 @@ async def agree_as_client(
 
     compare: Callable[[Mapping[str, Any]], list[Difference]] = find_deviations
     if recipe.privacy._keeps_results:  # the server asks again whenever a client returns with corrected data
-        compare = keep_differences(find_deviations, most=recipe.workers)
+        compare = limit_comparisons(find_deviations, most=2 * recipe.workers)
     while True:
         answer = await ask_until_answered(question)
         if answer.state == "settled":

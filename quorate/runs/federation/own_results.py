@@ -2,50 +2,51 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from quorate.federated import InMemoryReply
 from quorate.federated.client import Client
-from quorate.federated.validation.remote_evaluation import WITHHELD
+from quorate.federated.validation.remote_evaluation import KEPT, WITHHELD
 from quorate.tasks.data.description import Difference
 
 _MODELS = {"evaluate": "the trained model", "alone": "a model trained here alone"}
-_DIFFERS = "its values differ from the others'; its own log says how"
+_NOT_COMPARED = Difference(
+    "they were not compared, because the summary has changed too often; restart that client to compare them",
+    "they were not compared, because the server's summary has changed too often",
+    "restart this client to compare them",
+    "odd",
+)
 
 
 def keep_metric(reply: InMemoryReply, clients: Client, log: Callable[[str], None]) -> InMemoryReply:
     """Return the reply that may be sent; if the client keeps its results, an evaluation goes into its log instead."""
     if not clients.keeps_results or reply.kind not in _MODELS:
         return reply
+    sent = {"samples": 0.0, "steps": 0.0, "loss": 0.0}
+    sent |= {name: reply.numbers[name] for name in ("rises", WITHHELD) if name in reply.numbers}
     if "value" in reply.numbers:
         value = f"{reply.numbers['value']:.4f}"
         if "within" in reply.numbers:
             value += f", within {reply.numbers['within']:g}"
         log(f"{clients.evaluator.name} of {_MODELS[reply.kind]} on this client's test data: {value}")
-    return replace(reply, numbers={"samples": 0.0, "steps": 0.0, "loss": 0.0, WITHHELD: 1.0})
+        sent[KEPT] = float(math.isfinite(reply.numbers["value"]))
+    return replace(reply, numbers=sent)
 
 
-def keep_differences[T](compare: Callable[[T], Sequence[Difference]], most: int) -> Callable[[T], list[Difference]]:
-    """Return a comparison of data that tells the server only whether the client stays out, and which columns it lacks.
+def limit_comparisons[T](compare: Callable[[T], Sequence[Difference]], most: int) -> Callable[[T], list[Difference]]:
+    """Return a comparison of data that answers only a few different summaries, and reports it if there are more.
 
-    Args:
-        most: The number of different summaries with which the data are compared. By making up more and more of them,
-            a server could search for the quantile at which the client leaves.
+    By making up more and more summaries, a server could search for the quantile at which the verdict changes.
     """
     known = list[T]()
 
-    def compare_privately(others: T) -> list[Difference]:
+    def compare_within_limit(others: T) -> list[Difference]:
         if others not in known:
             if len(known) >= most:
-                return []
+                return [_NOT_COMPARED]
             known.append(others)
-        return [_conceal(each) for each in compare(others)]
+        return list(compare(others))
 
-    return compare_privately
-
-
-def _conceal(difference: Difference) -> Difference:
-    if difference.how == "impossible":  # it is about the names or kinds of columns
-        return difference
-    return difference._replace(public="" if difference.how == "odd" else _DIFFERS)
+    return compare_within_limit

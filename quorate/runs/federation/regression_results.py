@@ -35,10 +35,7 @@ if TYPE_CHECKING:
 
 COEFFICIENTS = "coefficients.csv"
 _COLUMNS = ("term", "estimate", "std_error", "lower", "upper", "p_value", "variable", "category", "reference", "note")
-_CHECKED_AT_SITES = (
-    "There are no results by site, and the server has not checked the sites' units and codes; what a site has found"
-    " itself is in its own log. For both, write `results_by_client = true` in [privacy]."
-)
+_ONLY_POOLED = "There are no results by site. For them, write `results_by_client = true` in [privacy]."
 _RELATIVE_TO_MEDIANS = (
     "Predicted hazards are relative to the median of each numeric predictor: relative to 0, they overflow."
 )
@@ -71,6 +68,8 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
     warnings = (*on_event, *on_data, *found.warnings, *regression.warnings, *_list_unused(recipe, schema))
     regression = regression.model_copy(update={"warnings": warnings})
     notes = [*found.notes, *unchecked, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
+    if recipe.privacy._keeps_results:
+        notes.append(_ONLY_POOLED)
     if is_local:
         notes += describe_random_sites(recipe)
     study = Study(
@@ -87,7 +86,7 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
         **({} if found.description is None else found.description._asdict()),
     )
     aligned = align_with_cohort(study)
-    notes += list_omissions(aligned, schema, recipe.study, design.recoding)
+    notes += list_omissions(aligned, schema, recipe.study, design.recoding, recipe.privacy._keeps_results)
     write_study(run.where, aligned.model_copy(update={"notes": tuple(notes)}))
     if study.cohort is not None:
         write_cohort_files(run.where, study)
@@ -119,8 +118,6 @@ def _word_checks(recipe: Recipe, found: FittedStudy, sites: Mapping[int, str]) -
     """Return the warnings and the notes of the data checks."""
     if not recipe.federation.compare_data:
         return [], [NOT_CHECKED]
-    if recipe.privacy._keeps_results:
-        return [], [_CHECKED_AT_SITES]
     if found.details is None or found.details.findings is None:
         return [NOT_CHECKED], []
     return word_findings(found.details.findings, sites, found.fit.model.problem.design.schema)

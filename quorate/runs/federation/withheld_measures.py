@@ -95,7 +95,7 @@ def align_comparison(compared: dict[str, Any], clients: Client, where: Path) -> 
     from quorate.statistics.evaluation.findings import _UNAPPROVED  # imports SciPy, which takes time
 
     study = read_study(where)
-    if study is None:
+    if study is None or clients.keeps_results:
         return compared
     content = json.loads((where / FILE).read_text(encoding="utf-8"))
     if withholds_classes(study):

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from quorate.core.errors import RecipeError
-from quorate.runs.recipe.recipe import Recipe, check
+from quorate.runs.recipe.recipe import Recipe, check, find_request_by_site
 
 _LEAST_CLIENTS = 3  # of two, each can subtract its own update from the sum
 _USUAL_HOLDERS = 5
@@ -24,14 +24,14 @@ def with_private_defaults(recipe: Recipe, present: int | None = None) -> Recipe:
         present: The number of clients with which the run may begin; None: as many as complete a round.
 
     Raises:
-        RecipeError: If the recipe needs single updates or results, and does not say that the server may read them.
+        RecipeError: If the recipe needs single updates, and does not say that the server may read them.
     """
     if not recipe._has_private_data:
         return recipe
     written = recipe.privacy
     if not written._decides_masks and recipe.workers >= _LEAST_CLIENTS:
         recipe = _add_masks(recipe, present)
-    if recipe.privacy._hides_data and written.results_by_client is None:
+    if recipe.privacy._hides_data and written.results_by_client is None and not find_request_by_site(recipe):
         recipe = _change_privacy(recipe, results_by_client=False)
     return replace(recipe, _written_privacy=written)
 

@@ -302,21 +302,18 @@ def check(recipe: Recipe) -> None:
         builders.require_collective_communication(recipe.exchange, recipe.tables["program"]["name"])
     if recipe.study != StudySettings():
         registry.load_component(builders.TABLES, "check_study")(recipe)
-    if recipe.privacy._keeps_results:
-        _refuse_results_by_client(recipe)
-
-
-def _refuse_results_by_client(recipe: Recipe) -> None:
-    """Refuse the settings from whose sums the server can derive a single site's."""
-    separating = {
-        "`site_effects` in [program]": recipe.tables["program"].get("site_effects"),
-        "`leave_one_site_out` in [study]": recipe.study.leave_one_site_out,
-    }
-    for setting in filter(separating.get, separating):
+    if recipe.privacy._keeps_results and (setting := find_request_by_site(recipe)):
         raise RecipeError(
-            f"{setting} gives the server results about single sites, which stay at the sites in this federation",
-            f"write `results_by_client = true` in [privacy], or leave out {setting}",
+            f"{setting} gives the server results about single sites, but [privacy] has `results_by_client = false`",
+            "leave out one of the two settings",
         )
+
+
+def find_request_by_site(recipe: Recipe) -> str:
+    """Return the setting that asks for results by site, from which the server can derive a site's sums; "" if none."""
+    if recipe.tables["program"].get("site_effects"):
+        return "`site_effects` in [program]"
+    return "`leave_one_site_out` in [study]" if recipe.study.leave_one_site_out else ""
 
 
 def _try_components(recipe: Recipe) -> None:

@@ -54,6 +54,7 @@ _NUMBERS = {
     "measure_out_of_range": "a note that the mean error on test rows exceeds 10,000",
     "rises": "",
     "withheld": "a note that the result stays here",
+    "kept": "a note that the result stays here, and whether it is a finite number",
 }
 """Plain descriptions of the numbers that accompany a message; "": it reveals nothing about the data."""
 _TOTAL = "Total"

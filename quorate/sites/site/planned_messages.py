@@ -134,15 +134,19 @@ def _list_contents(recipe: Recipe, rules: Rules) -> Iterator[str]:
     if rules.limits_epsilon:  # the exit gate withholds all that has no noise
         return
     by_site = not recipe.privacy._keeps_results
-    describes_data = recipe.federation.compare_data and by_site
     if recipe._evaluates_model:
-        if describes_data:
+        if recipe.federation.compare_data:
             yield "which columns differ from the server's"
         scope = "pooled and for this site" if by_site else "pooled"
         yield f"measures of the model's quality, {scope}, with histograms of its predictions"
         return
-    if describes_data:
-        yield "which columns differ from those of others" if trains else "a coarse description of each column used"
+    if recipe.federation.compare_data:
+        if trains:
+            yield "which columns differ from those of others"
+        elif by_site:
+            yield "a coarse description of each column used"
+        else:
+            yield "a coarse description of each column used, pooled, and which of this site's columns look wrong"
     if not trains:
         yield "the regression's sums over the rows, in each iteration"
     yield "measures of the model's quality, with histograms of its predictions"

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import math
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
 
-from quorate.statistics import Arrays, Procedure, Query
+from quorate.statistics import Answers, Arrays, Procedure, Query
 from quorate.statistics.advice import name_event, name_person
-from quorate.statistics.checks.query import Profiles
-from quorate.statistics.disclosure.answers.data_checks import LEAST_GROUP, ROW_FLAGS, Checked, list_checked
-from quorate.statistics.disclosure.answers.profiles import LEAST_PEOPLE, Profile
+from quorate.statistics.checks.query import ProfileCounts, Profiles, ProfileSums, Verdicts
+from quorate.statistics.checks.verdicts import KINDS, is_checked, judge_site
+from quorate.statistics.disclosure.answers.data_checks import LEAST_GROUP, ROW_FLAGS, is_kept, list_checked
+from quorate.statistics.disclosure.answers.profiles import LEAST_PEOPLE
 from quorate.statistics.regression.labels import list_names
 from quorate.tasks.columns import normalize_name
-from quorate.tasks.records import Floats, Schema
+from quorate.tasks.records import Schema
 
-_FACTOR = 1.8  # 2.2 pounds are a kilogram
-_FACTOR_OF_TIMES = 3.5  # follow-up differs between sites; 4.3 weeks are a month
-_CERTAIN = 3.5  # standard errors
 _MOST_COMPARED = 20  # other sites
 
 _CONVERT = "If the unit differs, write the exact conversion as `factor` in site.toml."
@@ -69,82 +66,49 @@ class Finding(NamedTuple):
     site: int
 
 
-class _Described(NamedTuple):
-    profile: Profile
-    shares: Floats
+def check_data(schema: Schema, min_cell: int, keeps_results: bool = False) -> Procedure[list[Finding]]:
+    """Return the findings on all columns and sites.
+
+    Args:
+        keeps_results: Whether the server does not ask for the sites' descriptions. Each site judges its own in that
+            case, and also if one of them refuses to send it.
+    """
+    size = max(min_cell, LEAST_GROUP)
+    if not keeps_results:
+        descriptions = (yield Query(Profiles(schema).name, {})).by_site
+        if not any(map(is_kept, descriptions.values())):
+            return _list_findings(schema, _judge_in_pairs(schema, descriptions, size))
+    counts = (yield Query(ProfileCounts(schema).name, {})).total["counts"]
+    sums = (yield Query(ProfileSums(schema).name, {"counts": counts})).total
+    verdicts = yield Query(Verdicts(schema).name, {"counts": counts, **sums, "size": np.array(float(size))})
+    return _list_findings(schema, verdicts)
 
 
-def check_data(schema: Schema, min_cell: int) -> Procedure[list[Finding]]:
-    """Return the findings on all columns and sites."""
-    answers = (yield Query(Profiles(schema).name, {})).by_site
-    checked = {site: own for site, own in sorted(answers.items()) if np.isfinite(own["flags"]).all()}
-    found = [Finding("unchecked", "", site) for site in answers if site not in checked]
+def _judge_in_pairs(schema: Schema, descriptions: Mapping[int, Arrays], size: int) -> Answers:
+    """Compare each site's description with each other one; the result is like the answers to `Verdicts`."""
+    checked = {site: own for site, own in sorted(descriptions.items()) if is_checked(own)}
+    verdicts = dict(descriptions)
+    listed = np.zeros(len(schema._listed))
+    for site, own in checked.items():
+        others = [each for other, each in checked.items() if other != site][:_MOST_COMPARED]
+        verdicts[site] = judge_site(schema, own, others, size)
+        listed += own["listed"]
+    return Answers({"listed": listed}, verdicts)
+
+
+def _list_findings(schema: Schema, verdicts: Answers) -> list[Finding]:
+    checked = {site: own for site, own in sorted(verdicts.by_site.items()) if is_checked(own)}
+    found = [Finding("unchecked", "", site) for site in verdicts.by_site if site not in checked]
     for index, column in enumerate(list_checked(schema)):
-        described = {site: _read(own, index) for site, own in checked.items()}
         known = {each.site for each in found if normalize_name(each.column) == normalize_name(column.name)}
-        for site in described.keys() - known:
-            others = [each for other, each in described.items() if other != site][:_MOST_COMPARED]
-            kinds = _judge(column, described[site], others, max(min_cell, LEAST_GROUP))
-            found += [Finding(kind, column.name, site) for kind in kinds]
+        for site in checked.keys() - known:
+            found += [Finding(kind, column.name, site) for kind in compress(KINDS, checked[site]["verdicts"][index])]
     for site, own in checked.items():
-        found += [Finding(kind, "", site) for kind, flag in zip(ROW_FLAGS, own["flags"], strict=True) if flag]
-    for index, (name, value) in enumerate(schema._listed):
-        if not any(own["listed"][index] for own in checked.values()):
+        found += [Finding(kind, "", site) for kind in compress(ROW_FLAGS, own["flags"])]
+    for (name, value), sites in zip(schema._listed, verdicts.total["listed"], strict=True):
+        if not sites:
             found += [Finding("unmatched", f"{name} = {value}", site) for site in checked]
-    for site, own in checked.items():
-        target = _read(own, 0).profile
-        if target.lowest_code % 1 > 0 or target.highest_code % 1 > 0:
-            found.append(Finding("coded", schema.target.name, site))
-    return found
-
-
-def _read(own: Arrays, index: int) -> _Described:
-    return _Described(Profile(*own["profiles"][index].tolist()), own["shares"][index])
-
-
-def _judge(column: Checked, own: _Described, others: Sequence[_Described], size: int) -> Iterator[str]:
-    """Yield the kinds of a site's findings on one column."""
-    profile = own.profile
-    compared = [each for each in others if each.profile.people > 0 and profile.people > 0]
-    differences = Counter(filter(None, (_compare(column, own, each, size) for each in compared)))
-    if profile.sentinel == 1:
-        yield "sentinel"
-    elif 2 * differences.total() > len(compared):
-        yield max(_TEXTS, key=differences.__getitem__)
-    if profile.selective == 1:
-        yield "selective"
-    elif column.role == "target" and profile.missing >= 0.1:
-        yield "no outcome"
-    elif 2 * sum(profile.missing - each.profile.missing > 0.25 for each in others) > len(others):
-        yield "missing"
-    if profile.leak == 1:
-        yield "leak"
-
-
-def _compare(column: Checked, own: _Described, other: _Described, size: int) -> str:
-    """Return how a site's values differ from another's; "" if they don't. Comparisons with NaN are false."""
-    mine, theirs = own.profile, other.profile
-    expected = 4 * size  # so many people are not rare by chance
-    if abs(mine.unit - theirs.unit) > 0:
-        return "unit"
-    if mine.varying == 0 and theirs.varying * mine.people >= expected:
-        return "constant"
-    if theirs.varying == 0 and mine.varying * theirs.people >= expected:
-        return ""
-    for has, lacks in ((own, other), (other, own)):
-        if ((lacks.shares == 0) & (has.shares >= 0.1) & (has.shares * lacks.profile.people >= expected)).any():
-            return "codes"
-    if (mine.lowest_code - theirs.lowest_code) * (mine.highest_code - theirs.highest_code) > 0:
-        return "codes"
-    gaps = np.abs(np.append(own.shares - other.shares, mine.at_highest - theirs.at_highest))
-    if (gaps > max(0.35, _CERTAIN / 2 * math.sqrt(1 / mine.people + 1 / theirs.people))).any():
-        return "frequencies"
-    factor = _FACTOR_OF_TIMES if column.role in ("time", "entry") else _FACTOR
-    limit = max(math.log(factor), _CERTAIN * math.hypot(mine.uncertainty, theirs.uncertainty))
-    if abs(mine.magnitude - theirs.magnitude) > limit:
-        return "larger" if mine.magnitude > theirs.magnitude else "smaller"
-    is_of_site = mine.varying == theirs.varying == 0
-    return "range" if not is_of_site and (mine.low > theirs.high or theirs.low > mine.high) else ""
+    return found + [Finding("coded", schema.target.name, site) for site, own in checked.items() if own["coded"]]
 
 
 def word_findings(findings: Sequence[Finding], names: Mapping[int, str], schema: Schema) -> tuple[list[str], list[str]]:

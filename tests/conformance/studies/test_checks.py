@@ -2,6 +2,7 @@
 
 import os
 import re
+from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -100,6 +101,7 @@ def test_a_fault_has_the_same_warning_however_the_study_runs(fault, tmp_path):
     kind = "no outcome" if (column, kind) == ("y", "missing") else kind
     assert _TEXTS[kind].format(column=column, where="at site `site-2`", person="`group` in [task]") in found
     assert all("at site `site-2`" in each for each in found)
+    assert list_findings(ways.attend(tmp_path / "masked", rows, tables, private_defaults=True)) == found
     if ALL_CASES or kind == "smaller":
         assert list_findings(ways.join(tmp_path / "joined", rows, tables)) == found
         assert list_findings(ways.attend(tmp_path / "attended", rows, tables, site_sums=True)) == found
@@ -130,7 +132,7 @@ def test_clean_studies_rarely_have_a_finding(tmp_path):
         ([0, 1], {"rows": {"sex": ["female", "mael"]}}, "`sex = mael`, which no or very few rows have"),
     ],
 )
-@pytest.mark.parametrize("way", [ways.simulate, ways.attend])
+@pytest.mark.parametrize("way", [ways.simulate, ways.attend, partial(ways.attend, private_defaults=True)])
 def test_a_doubtful_reading_of_the_recipe_is_a_warning(values, task, warning, way, tmp_path):
     rows = make_rows(0, "logistic", [120] * 3)
     rows["y"] = np.resize(values, len(rows))

@@ -70,9 +70,13 @@ def test_a_method_that_needs_single_updates_asks_for_the_setting(tables):
     assert not with_private_defaults(make_recipe(5, **stated)).privacy.secure_aggregation
 
 
-def test_a_validation_by_site_asks_for_the_setting():
-    with pytest.raises(RecipeError, match=r"`leave_one_site_out`(.|\n)*results_by_client = true"):
-        with_private_defaults(make_recipe(4, study={"leave_one_site_out": True}))
+def test_a_validation_by_site_is_a_request_for_results_by_site():
+    study = {"leave_one_site_out": True}
+    privacy = with_private_defaults(make_recipe(4, study=study)).privacy
+    assert privacy.secure_aggregation
+    assert not privacy._keeps_results
+    with pytest.raises(RecipeError, match=r"`leave_one_site_out`.*results_by_client = false"):
+        make_recipe(4, study=study, privacy={"results_by_client": False})
 
 
 @pytest.mark.integration

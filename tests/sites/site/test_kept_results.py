@@ -6,7 +6,8 @@ import pytest
 import statsmodels.formula.api as smf
 import tomli_w
 
-from quorate.runs.federation.own_results import keep_differences
+from quorate.runs.federation.own_results import limit_comparisons
+from quorate.statistics.checks.findings import _TEXTS
 from quorate.tasks.data.description import Difference
 from tests.sites.disclosure.federation import FILE, Federation
 from tests.sites.site.test_plans import make_tables
@@ -16,7 +17,7 @@ TRAINING = {
     "program": {"name": "federated", "rounds": 2, "quorum": 3, "held_out": 0.3},
     "optimizer": {"name": "sgd", "lr": 0.1},
 }
-FLAGS = {"limits", "flags", "has_rows", "offer", "envelopes", "tests"}
+FLAGS = {"limits", "flags", "has_rows", "offer", "envelopes", "tests", "verdicts", "coded"}
 """The arrays about one site that hold its rules, flags, or random numbers."""
 
 
@@ -67,20 +68,61 @@ def test_a_regression_has_the_pooled_results_and_no_others(tmp_path):
 
 @pytest.mark.integration
 def test_absolute_risks_are_pooled_only(tmp_path):
-    recipe = make_study("Surv(days, died) ~ age", study={"risk_at": [300]})
+    recipe = make_study("Surv(days, died) ~ age", study={"risk_at": [300], "min_cell": 5})
     recipe["task"]["event"] = "yes"
     outcome = run(tmp_path, recipe)
     assert [each.site for each in outcome.study.regression.risks] == [None]
+    assert "risks by site" not in " ".join(outcome.study.notes)
     assert not list_figures(outcome)
 
 
 @pytest.mark.integration
-def test_a_site_with_another_unit_stays_out_of_a_study_without_naming_the_column(tmp_path):
+def test_a_study_warns_of_each_kind_of_fault_without_a_sites_figures(tmp_path):
+    random = np.random.default_rng(0)
+    numbers = ["larger", "smaller", "range", "constant", "sentinel", "missing", "selective", "leak", "unit"]
+    rows = pd.DataFrame({name: random.normal(80, 6, 1500).round(1) for name in numbers})
+    rows["codes"] = random.integers(0, 2, 1500)
+    rows["frequencies"] = (random.random(1500) < 0.2) * 1
+    rows["sick"] = random.integers(0, 2, 1500)
+    tables = [rows[site::3].reset_index(drop=True) for site in range(3)]
+    own = tables[1]
+    own["larger"] *= 2.2
+    own["smaller"] /= 1000
+    own["range"] += 30
+    own["constant"] = 80.0
+    own["sentinel"] = own["sentinel"].mask(own.index % 10 == 1, 999)
+    own["missing"] = own["missing"].mask(own.index % 10 > 5)
+    own["selective"] = own["selective"].mask((own.sick == 0) & (own.index % 10 > 2))
+    own["leak"] = own["leak"] / 100 + 78 + 3 * own.sick
+    own["codes"] += 1
+    own["frequencies"] = 1 - own["frequencies"]
+    own["sick"] = own["sick"].mask(own.index % 7 == 0)
+    for site, table in enumerate(tables):
+        table["unit"] = table["unit"].astype(str) + (" lb" if site == 1 else " kg")
+    columns = [*numbers, "codes", "frequencies"]
+    recipe = make_study("sick ~ " + " + ".join(columns), study={"describe": False})
+    outcome = run(tmp_path, recipe, [each.to_csv(index=False) for each in tables])
+    kinds = [*((name, name) for name in columns), ("sick", "no outcome"), ("selective", "leak")]
+    expected = {_TEXTS[kind].format(column=name, where="at site `site-1`") for name, kind in kinds}
+    assert {each for each in outcome.study.regression.warnings if " at site" in each} == expected
+    assert not list_figures(outcome)
+
+
+@pytest.mark.integration
+def test_a_site_judges_itself_if_only_the_server_asks_for_results_by_site(tmp_path, monkeypatch):
+    monkeypatch.setattr("quorate.programs.regression.keeps_results", lambda privacy: False)
     tables = make_tables()
     tables[1] = [row | {"age": 12 * row["age"]} for row in tables[1]]
-    outcome = Federation(tmp_path, tables, private_defaults=True).run(tomli_w.dumps(make_study("cost ~ age")))
-    assert outcome.state == "failed"
-    assert "`age`" not in " ".join(outcome.transcript.log)
+    outcome = run(tmp_path, make_study("cost ~ age", study={"describe": False}), tables)
+    assert "`age` has a different scale at site `site-1`" in " ".join(outcome.study.regression.warnings)
+
+
+@pytest.mark.integration
+def test_a_training_names_the_column_with_another_unit(tmp_path):
+    tables = make_tables()
+    tables[1] = [row | {"age": 2.2 * row["age"]} for row in tables[1]]
+    log = " ".join(run(tmp_path, TRAINING, tables).transcript.log)
+    assert "`site-1` (1) may not fit the others': `age` has a different scale" in log
 
 
 @pytest.mark.integration
@@ -99,8 +141,9 @@ def test_a_server_cannot_search_for_a_quantile_by_made_up_summaries():
     def compare(median):
         return [Difference("`age` is lower", "", "", "unlikely" if median > 50 else "odd")]
 
-    private = keep_differences(compare, most=1)
+    limited = limit_comparisons(compare, most=1)
     for _ in range(2):  # as after a reconnection
-        assert [(each.public, each.how) for each in private(40)] == [("", "odd")]
-    assert private(60) == []
-    assert "age" not in keep_differences(compare, most=1)(60)[0].public
+        assert limited(40) == compare(40)
+    (beyond,) = limited(60)
+    assert beyond.how == "odd"
+    assert "not compared" in beyond.public

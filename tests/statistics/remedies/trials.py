@@ -186,7 +186,7 @@ class Trial:
         return outcome.folder, "" if outcome.state == "finished" else outcome.why or outcome.state
 
 
-def _find_nothing(schema, min_cell):
+def _find_nothing(schema, min_cell, keeps_results):
     yield from ()
     return []
 

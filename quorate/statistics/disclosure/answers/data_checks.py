@@ -23,6 +23,7 @@ from quorate.tasks.tabular import leaks
 ROW_FLAGS = ("blank groups", "repeated ids", "duplicates", "overlaps")
 LEAST_GROUP = 5
 """Every site describes groups of at least so many people, so that findings don't depend on how a study is run."""
+_KEPT = -1.0  # in place of the first column's number of people
 
 
 class Checked(NamedTuple):
@@ -49,6 +50,11 @@ def list_checked(schema: Schema) -> list[Checked]:
     return found + [Checked(name, "criterion") for name, _ in schema._criteria]
 
 
+def is_kept(own: Arrays) -> bool:
+    """Return whether a site has sent no description because it keeps its results."""
+    return bool(own["profiles"][0, 0] == _KEPT)
+
+
 class Descriptions(NamedTuple):
     """The arrays of `ProfilesView.shapes`, the numbers of people behind their entries, and `Contribution.people`."""
 
@@ -59,9 +65,14 @@ class Descriptions(NamedTuple):
 
 @dataclass(frozen=True)
 class ProfilesView:
-    """The `Profile` of each column, the shares of its categories, `ROW_FLAGS`, and which listed values occur."""
+    """The `Profile` of each column, the shares of its categories, `ROW_FLAGS`, and which listed values occur.
+
+    Args:
+        is_sent: Whether the description leaves the site as it is. A site that keeps its results then hands out none.
+    """
 
     schema: Schema
+    is_sent: bool = True
 
     @property
     def shapes(self) -> Shapes:
@@ -88,11 +99,14 @@ class ProfilesView:
 
     def _describe(self, site: Site, profiler: Profiler) -> Arrays:
         own = {name: np.full(shape, np.nan) for name, shape in self.shapes.items()}
+        if self.is_sent and site.disclosure.keeps_results:
+            own["profiles"][0, 0] = _KEPT
+            return own
         records = join_records(site, self.schema)
         if site._read_facts is None or not profiler.has_enough(get_people(records)):
             return own
         facts = site._read_facts()
-        if not facts.is_compared or site.disclosure.keeps_results:
+        if not facts.is_compared:
             return own
         units = ByName(next(iter(facts.units.values()), {}))
         columns = zip(list_checked(self.schema), self._list_values(records, facts), strict=True)
