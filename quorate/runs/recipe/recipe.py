@@ -302,9 +302,9 @@ def check(recipe: Recipe) -> None:
         builders.require_collective_communication(recipe.exchange, recipe.tables["program"]["name"])
     if recipe.study != StudySettings():
         registry.load_component(builders.TABLES, "check_study")(recipe)
-    if recipe.privacy._keeps_results and (setting := find_request_by_site(recipe)):
+    if recipe.privacy._keeps_results and (request := find_request_by_site(recipe)):
         raise RecipeError(
-            f"{setting} gives the server results about single sites, but [privacy] has `results_by_client = false`",
+            f"{request} gives the server results about single sites, but [privacy] has `results_by_client = false`",
             "leave out one of the two settings",
         )
 

@@ -9,9 +9,11 @@ from quorate.core.cluster import Cluster
 from quorate.core.settings import ComparisonSettings
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.federated import ClientFailure, InMemoryReply
+from quorate.federated.client import Client
 from quorate.federated.round_log import RoundLog
 from quorate.federated.validation.comparison import Comparison
 from quorate.federated.validation.remote_evaluation import POOLED, compare
+from quorate.runs.federation.own_results import keep_metric
 from tests.federated.homes import clients, training
 from tests.federated.validation.round_logs import nothing, write_rounds
 
@@ -108,6 +110,25 @@ def test_measures_that_are_not_finite_are_rejected(tmp_path):
     assert server.refused == [(0, True), (1, True)]
     assert found["federated"]["clients"] == 1
     assert "evaluate: client 3: it crashed" in found["notes"]
+
+
+def test_problems_are_reported_although_clients_keep_their_metrics(tmp_path, monkeypatch):
+    monkeypatch.setattr(Client, "keeps_results", True)
+    measures = [{"value": 0.5, "rises": 1.0}, {"value": 2.3, "rises": 0.0}, {"value": math.nan}, {}]
+
+    def replies(client, request):
+        reply = InMemoryReply(client, request.round, {}, measures[client], request.kind)
+        kept = keep_metric(reply, clients(training()), lambda line: None)
+        assert "value" not in kept.numbers
+        return kept
+
+    found = asked(Scripted(replies), tmp_path, local_only=False)
+    assert found["notes"] == [
+        "evaluate: client 1: it has measured its loss, not its accuracy: compare its targets",
+        "evaluate: client 2: its measure is not finite",
+        "evaluate: client 3: it has no test data",
+    ]
+    assert not (tmp_path / "clients.json").exists()
 
 
 def test_wrong_kind_or_range_of_client_metric_is_left_out_with_a_note(tmp_path):
