@@ -211,9 +211,9 @@ def wrap_batched(tensor: Tensor, level: int) -> Tensor:
     return torch._C._functorch._add_batch_dim(tensor, 0, level)
 
 
-def list_operator_arguments(operator: Any) -> list[str]:
-    """Return the names of the arguments of an operator that a dispatch mode gets."""
-    return [each.name for each in operator._schema.arguments]
+def get_schema(operator: Any) -> Any:
+    """Return the `FunctionSchema` of an operator that a dispatch mode gets."""
+    return operator._schema
 
 
 def get_storage_id(tensor: Tensor) -> int:

@@ -68,13 +68,13 @@ class Batch(NamedTuple):
 
     Args:
         shown: What the script gets.
-        witness: The leaves of `WitnessRows`, collated after all others.
+        sentinel: The leaves of `SentinelRows`, collated after all others.
     """
 
     draw: Draw
     shown: Any
     groups: list[Group]
-    witness: dict[Path, Any]
+    sentinel: dict[Path, Any]
     collator: Collator
 
     @property
@@ -116,8 +116,8 @@ def _copy_containers(rows: Sequence[Any]) -> Any:
     return replace(list(rows), lambda each: each, lambda _: False)
 
 
-class WitnessRows(NamedTuple):
-    """The rows of one person, which each step of a run collates again, to find a state; see `Witness`.
+class SentinelRows(NamedTuple):
+    """The rows of one person, which each step of a run collates again, to find a state; see `Sentinel`.
 
     Args:
         first: For each number of copies, their leaves from before the collate function saw any other row.
@@ -130,10 +130,10 @@ class WitnessRows(NamedTuple):
 class Collator(Dataset[Any]):
     """A data set of draws, which the script's data set and collate function load."""
 
-    def __init__(self, loader: DataLoader[Any], witness: WitnessRows) -> None:
+    def __init__(self, loader: DataLoader[Any], sentinel: SentinelRows) -> None:
         self._dataset = loader.dataset
         self._collate: Callable[[Any], Any] = loader.collate_fn
-        self.witness = witness
+        self.sentinel = sentinel
 
     def __getattr__(self, name: str) -> Any:
         """Show the script's data set to its `worker_init_fn`."""
@@ -154,10 +154,10 @@ class Collator(Dataset[Any]):
         """Return the leaves of the batch of some rows."""
         return dict(walk(self._collate(_copy_containers(rows))))
 
-    def collate_witness(self, copies: int) -> dict[Path, Any]:
-        """Return the leaves of the witness, always with the same random numbers."""
+    def collate_sentinel(self, copies: int) -> dict[Path, Any]:
+        """Return the leaves of the sentinel, always with the same random numbers."""
         with seed_all_temporarily(0):
-            leaves = self.collate_leaves(self.repeat(self.witness.rows, copies))
+            leaves = self.collate_leaves(self.repeat(self.sentinel.rows, copies))
         return {path: each.clone() if isinstance(each, Tensor) else each for path, each in leaves.items()}
 
     def __getitem__(self, draw: Any) -> tuple[Any, list[Group], dict[Path, Any]]:
@@ -175,7 +175,7 @@ class Collator(Dataset[Any]):
                 leaves = dict(walk(stacked))
                 are_tensors = all(isinstance(each, Tensor) for each in leaves.values())
                 groups = self._cut(draw, leaves) if are_tensors else self._collate_each(draw, rows)
-        return shown, groups, self.collate_witness(draw.copies)
+        return shown, groups, self.collate_sentinel(draw.copies)
 
     def load(self, draw: Draw) -> Batch:
         """Load a draw in this process."""
@@ -244,7 +244,7 @@ class Sampler:
             self._rows[person].append(row)
         self._count = len(people)
         self._get_copies = get_copies
-        self._witness: WitnessRows | None = None
+        self._sentinel: SentinelRows | None = None
 
     def _draw(self, rate: float, is_first: bool) -> Draw:
         # Sampling lowers epsilon only while it is secret, so the script's seed must not decide it.
@@ -258,11 +258,11 @@ class Sampler:
 
     def draw(self, loader: DataLoader[Any], rate: float) -> Iterator[Batch]:
         """Yield batches without end."""
-        is_first = self._witness is None
-        self._witness = self._witness or WitnessRows([loader.dataset[each] for each in self._rows[0]], {})
-        collator = Collator(loader, self._witness)
+        is_first = self._sentinel is None
+        self._sentinel = self._sentinel or SentinelRows([loader.dataset[each] for each in self._rows[0]], {})
+        collator = Collator(loader, self._sentinel)
         if is_first:
-            self._witness.first.update({copies: collator.collate_witness(copies) for copies in (1, 2)})
+            self._sentinel.first.update({copies: collator.collate_sentinel(copies) for copies in (1, 2)})
         draws: list[Draw] = []  # a loader's processes load ahead
 
         def list_draws() -> Iterator[Draw]:
@@ -275,5 +275,5 @@ class Sampler:
         options = {name: getattr(loader, name) for name in names}
         generator = torch.Generator().manual_seed(secrets.randbits(63))
         own = DataLoader(collator, None, sampler=list_draws(), collate_fn=_keep, generator=generator, **options)
-        for shown, groups, witness in own:
-            yield Batch(draws.pop(0), shown, groups, witness, collator)
+        for shown, groups, sentinel in own:
+            yield Batch(draws.pop(0), shown, groups, sentinel, collator)

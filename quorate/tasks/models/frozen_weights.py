@@ -22,6 +22,7 @@ from quorate.core.torch_internals import (
     aten_to_copy,
     aten_unsafe_view,
     disabled_torch_function,
+    get_schema,
     make_wrapper_subclass,
     tree_leaves,
     tree_map_only,
@@ -258,7 +259,7 @@ class FrozenWeight(Tensor):
             return function(
                 *(each.decode(briefly=True) if isinstance(each, FrozenWeight) else each for each in args), **kwargs
             )
-        written = _list_written(function, args, kwargs) if function._schema.is_mutable else []
+        written = _list_written(function, args, kwargs) if get_schema(function).is_mutable else []
         for each in written:
             each._memory.make_writable()
         decoded, named = tree_map_only(FrozenWeight, FrozenWeight.decode, (args, kwargs))
@@ -294,7 +295,7 @@ def _make_meta(shape: Sequence[int]) -> Tensor:
 
 def _list_written(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[FrozenWeight]:
     """Return the frozen weights among an operation's arguments that it modifies in place."""
-    declared = function._schema.arguments
+    declared = get_schema(function).arguments
     given = dict(zip((each.name for each in declared), args, strict=False)) | kwargs
     targets = [given.get(each.name) for each in declared if each.alias_info is not None and each.alias_info.is_write]
     return [each for each in tree_leaves(targets) if isinstance(each, FrozenWeight)]

@@ -1,7 +1,7 @@
 """Refuses a loss whose meaning would change if each person is computed alone, from the modules' first attributes.
 
 The comparison of parts keeps a run from training another model than the script describes: for one row, a Cox or a
-contrastive loss has no gradient at all. The bound on a person's share of the sum does not rest on it. The witness also
+contrastive loss has no gradient at all. The bound on a person's share of the sum does not rest on it. The sentinel also
 finds a state that lies outside the modules, as in a global variable.
 """
 
@@ -19,7 +19,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.loops.privacy.gradients.class_weights import ClassWeights
 from quorate.loops.privacy.gradients.clipping import compute_gradient
-from quorate.loops.privacy.gradients.program import Program
+from quorate.loops.privacy.gradients.trace import Trace
 from quorate.loops.privacy.gradients.trees import Path
 from quorate.loops.script.values import copy_value
 
@@ -45,7 +45,7 @@ class _NoChance(internals.EagerDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         if torch.Tag.nondeterministic_seeded not in func.tags:
             return func(*args, **(kwargs or {}))
-        names = internals.list_operator_arguments(func)
+        names = [each.name for each in internals.get_schema(func).arguments]
         options = dict(zip(names, args, strict=False)) | (kwargs or {})
         rates = [each for each in names if each in _OF_DROPOUT or (each == "p" and "train" in names)]
         if rates:
@@ -65,15 +65,15 @@ class _Result(NamedTuple):
     gradient: Tensor
 
 
-def _evaluate(program: Program, trained: Sequence[Tensor], load: Callable[[], Leaves]) -> _Result:
-    with program.restore_attributes(), _NoChance(), torch.enable_grad():  # type: ignore[no-untyped-call]
-        loss = program.run(load(), is_precise=True)
+def _evaluate(trace: Trace, trained: Sequence[Tensor], load: Callable[[], Leaves]) -> _Result:
+    with trace.restore_attributes(), _NoChance(), torch.enable_grad():  # type: ignore[no-untyped-call]
+        loss = trace.run(load(), is_precise=True)
         found = compute_gradient(loss, trained)
     parts = [found[number] if number in found else torch.zeros_like(each) for number, each in enumerate(trained)]
     return _Result(loss.detach().double().cpu()[None], torch.cat([each.flatten().float().cpu() for each in parts]))
 
 
-def compare_with_parts(program: Program, trained: Sequence[Tensor], loads: Sequence[Callable[[], Leaves]]) -> str:
+def compare_with_parts(trace: Trace, trained: Sequence[Tensor], loads: Sequence[Callable[[], Leaves]]) -> str:
     """Return whether some people's loss is the "mean" or the "sum" of two parts' losses; "" if that can't be told.
 
     A mean may have any weights, such as the numbers of tokens.
@@ -84,7 +84,7 @@ def compare_with_parts(program: Program, trained: Sequence[Tensor], loads: Seque
     Raises:
         QuorateError: If it is neither.
     """
-    results = [_evaluate(program, trained, each) for each in loads]
+    results = [_evaluate(trace, trained, each) for each in loads]
     if not all(each.loss.isfinite().all() and each.gradient.isfinite().all() for each in results):
         return ""
     loss_size = sum(float(each.loss.abs()) for each in results) or 1.0
@@ -102,7 +102,7 @@ def compare_with_parts(program: Program, trained: Sequence[Tensor], loads: Seque
         return "mean"
     if (both - first - second).norm() <= tolerance:
         return "sum"
-    if (to_vector(_evaluate(program, trained, loads[2])) - both).norm() > tolerance:
+    if (to_vector(_evaluate(trace, trained, loads[2])) - both).norm() > tolerance:
         return ""  # it draws from the generators of Python or NumPy
     raise QuorateError(*_SEVERAL_ROWS)
 
@@ -125,28 +125,28 @@ def _swap_weights(trained: Sequence[Tensor], weights: Sequence[Tensor]) -> Itera
             each.data = weight
 
 
-class Witness:
+class Sentinel:
     """One person, whose gradient for fixed weights and random numbers shows whether any state affects the loss.
 
     Args:
         batch: That of this person.
     """
 
-    def __init__(self, program: Program, trained: Sequence[Tensor], batch: Leaves, rows: int) -> None:
-        self._program = program
+    def __init__(self, trace: Trace, trained: Sequence[Tensor], batch: Leaves, rows: int) -> None:
+        self._trace = trace
         self._trained = trained
         self._rows = rows
         self._weights = [each.detach().clone() for each in trained]
         self.largest = 1.0
         """The largest class weight of the loss."""
-        with program.restore_attributes(), program.restore_variables():
+        with trace.restore_attributes(), trace.restore_variables():
             self._first = self._measure(batch)
 
     def _measure(self, batch: Leaves) -> dict[int, Tensor]:
         """Return the norm of each parameter's gradient, and the loss at -1."""
         with _swap_weights(self._trained, self._weights), seed_all_temporarily(0):
             with torch.enable_grad(), ClassWeights(self._rows) as mode:
-                loss = self._program.run({path: copy_value(each) for path, each in batch.items()})
+                loss = self._trace.run({path: copy_value(each) for path, each in batch.items()})
             found = compute_gradient(loss, self._trained)
         if mode.largest is not None:
             self.largest = float(mode.largest)
@@ -154,7 +154,7 @@ class Witness:
 
     def require_same(self, batch: Leaves) -> None:
         """Refuse a loss that differs from the first one, given this person's batch as it is collated now."""
-        with self._program.keep_attributes():
+        with self._trace.keep_attributes():
             present = self._measure(batch)
         numbers = sorted(present.keys() & self._first.keys())  # the script may freeze parameters
         first, now = (torch.stack([each[n].float().cpu() for n in numbers]) for each in (self._first, present))
@@ -162,7 +162,7 @@ class Witness:
         tolerance = 0.1 * rounding * float(first[1:].nan_to_num(0.0, 0.0, 0.0).norm())
         if torch.allclose(now, first, rtol=rounding, atol=tolerance, equal_nan=True):
             return
-        changes = [name for each in self._program.attributes.values() for name in each.list_changes()]
+        changes = [name for each in self._trace.attributes.values() for name in each.list_changes()]
         known = f" These attributes have changed: {', '.join(changes[:5])}." if changes else ""
         raise QuorateError(
             "the same row and weights give another loss than at first, so the model, the loss or the collate function"

@@ -16,11 +16,11 @@ from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import AnyBatchNorm, leave_function_mode
 from quorate.loops.privacy.batches import LOADER, Batch, Collator, draw_secretly
 from quorate.loops.privacy.gradients.attributes import Attributes
-from quorate.loops.privacy.gradients.checks import CHANGING, Witness, compare_with_parts, require_mean
+from quorate.loops.privacy.gradients.checks import CHANGING, Sentinel, compare_with_parts, require_mean
 from quorate.loops.privacy.gradients.clipping import Clipper
 from quorate.loops.privacy.gradients.layers import widen
-from quorate.loops.privacy.gradients.program import Program
 from quorate.loops.privacy.gradients.recording import Recorded, Recording
+from quorate.loops.privacy.gradients.trace import Trace
 from quorate.loops.script.backward import list_nodes, watch_backward
 from quorate.loops.script.module_outputs import enclose_calls, pass_calls
 from quorate.training.call_mode import CallMode
@@ -52,8 +52,8 @@ class _Watch(CallMode):
         return self._call(function, args, named)
 
 
-def _require_no_batch_norm(program: Program) -> None:
-    for called in program.attributes:
+def _require_no_batch_norm(trace: Trace) -> None:
+    for called in trace.attributes:
         for name, module in called.named_modules():
             if isinstance(module, AnyBatchNorm) and (module.training or module.running_mean is None):
                 raise QuorateError(
@@ -78,9 +78,9 @@ class ClippedSum:
         self._recording: Recording | None = None
         self._pending: dict[int, Batch] = {}  # that the script has got, and not used yet
         self._drawn = 0
-        self._program: Program | None = None
+        self._trace: Trace | None = None
         self._clipper: Clipper | None = None
-        self._witness: Witness | None = None
+        self._sentinel: Sentinel | None = None
         self._kind = ""  # see `compare_with_parts`
         self._is_plain_mean = True
         self._totals: list[Tensor] = []
@@ -117,7 +117,7 @@ class ClippedSum:
         if self._recording is None:
             if self._may_change:
                 self._attributes = {}
-            self._recording = Recording(self._attributes, self._trained[0].device, self._program is None)
+            self._recording = Recording(self._attributes, self._trained[0].device, self._trace is None)
         self._drawn += 1
         self._pending[self._drawn] = batch
         self._recording.add_batch(self._drawn, batch.shown)
@@ -191,7 +191,7 @@ class ClippedSum:
         self.on_batch(recorded.batch)
         with pass_calls(), draw_secretly(self._trained[0].device):
             try:
-                self._follow_program(recorded, batch)
+                self._follow_trace(recorded, batch)
                 self._add_batch(batch, float(loss.detach()) / recorded.factor, recorded.factor)
             except QuorateError:
                 raise
@@ -220,12 +220,12 @@ class ClippedSum:
                     "share that layer, or freeze it by `requires_grad_(False)`; `privacy` allows no personal layer",
                 )
 
-    def _follow_program(self, recorded: Recorded, batch: Batch) -> None:
-        """Take the first program, and refuse a later one that differs."""
+    def _follow_trace(self, recorded: Recorded, batch: Batch) -> None:
+        """Take the first trace, and refuse a later one that differs."""
         called = {each.function for each in recorded.calls if isinstance(each.function, nn.Module)}
-        if self._program is not None and not self._may_change:
-            difference = self._program.find_difference(recorded.calls)
-            if difference is not None or self._program.has_other_constants():
+        if self._trace is not None and not self._may_change:
+            difference = self._trace.find_difference(recorded.calls)
+            if difference is not None or self._trace.has_other_constants():
                 what = "a tensor or a frozen parameter" if difference is None else f"the call of `{difference.name}`"
                 raise QuorateError(
                     f"the loss differs from that of the first step, in {what}. Quorate can't see whether that follows"
@@ -233,21 +233,21 @@ class ClippedSum:
                     " the other rows",
                     f"compute each loss in the same way, with sizes as in `loss / len(x)`; {CHANGING}",
                 )
-            for module in self._attributes.keys() - self._program.attributes.keys():
+            for module in self._attributes.keys() - self._trace.attributes.keys():
                 if next(module.parameters(), None) is None:  # the script may make a new one in each step
                     del self._attributes[module]
             return
         attributes = {module: each for module, each in self._attributes.items() if module in called}
-        program = Program(recorded.calls, recorded.loss, attributes)
-        is_known = self._program is not None and self._program.find_difference(recorded.calls) is None
-        self._program = program
-        _require_no_batch_norm(program)
+        trace = Trace(recorded.calls, recorded.loss, attributes)
+        is_known = self._trace is not None and self._trace.find_difference(recorded.calls) is None
+        self._trace = trace
+        _require_no_batch_norm(trace)
         if not is_known:
             self._compare_first_people(batch, recorded.factor)
         collator = batch.collator
-        rows = len(collator.repeat(collator.witness.rows, self.copies))
-        self._witness = Witness(program, self._trained, collator.witness.first[self.copies], rows)
-        self._clipper = Clipper(program, self._trained, self._max_norm, self._witness.largest)
+        rows = len(collator.repeat(collator.sentinel.rows, self.copies))
+        self._sentinel = Sentinel(trace, self._trained, collator.sentinel.first[self.copies], rows)
+        self._clipper = Clipper(trace, self._trained, self._max_norm, self._sentinel.largest)
 
     def _compare_first_people(self, batch: Batch, factor: float) -> None:
         """Compare a few people with their parts. A loss that fails for one row, as after `squeeze()`, gets it twice."""
@@ -262,19 +262,19 @@ class ClippedSum:
         self._compare(batch.collator, people[:_COMPARED], factor)
 
     def _compare(self, collator: Collator, people: Sequence[Any], factor: float) -> None:
-        assert self._program is not None
+        assert self._trace is not None
         if len(people) < 2:
             return
         rows = [collator.repeat(collator.read(each), self.copies) for each in people]
         half = len(rows) // 2
         parts = [[row for each in part for row in each] for part in (rows[:half], rows[half:], rows)]
         loads = [partial(collator.collate_leaves, each) for each in parts]
-        self._kind = compare_with_parts(self._program, self._trained, loads) or self._kind
+        self._kind = compare_with_parts(self._trace, self._trained, loads) or self._kind
         require_mean(self._kind, factor)
 
     def _add_batch(self, batch: Batch, loss: float, factor: float) -> None:
         assert self._clipper is not None
-        assert self._witness is not None
+        assert self._sentinel is not None
         if self.most_batches is not None and self.batches >= self.most_batches:
             return
         if batch.copies != self.copies:
@@ -290,7 +290,7 @@ class ClippedSum:
             losses.append(self._clipper.add(self._totals, group, counts))
         self._counted.append(batch.draw.people)
         if not self._may_change:
-            self._witness.require_same(batch.witness)
+            self._sentinel.require_same(batch.sentinel)
         if losses and batch.shows_drawn and not self._explains(torch.cat(losses), loss):
             people = batch.draw.rows
             parts = ceil(len(people) / _COMPARED)

@@ -12,8 +12,8 @@ from quorate.core.errors import QuorateError
 from quorate.loops.privacy.batches import Group
 from quorate.loops.privacy.gradients.class_weights import ClassWeights
 from quorate.loops.privacy.gradients.layers import Gradients, Whole, widen
-from quorate.loops.privacy.gradients.program import Program
 from quorate.loops.privacy.gradients.together import Computed, Diverged, Together
+from quorate.loops.privacy.gradients.trace import Trace
 from quorate.loops.privacy.gradients.trees import Path
 
 _HOST_ENTRIES = 1 << 23  # of the people at a time; more would leave a CPU's cache
@@ -29,10 +29,10 @@ def compute_gradient(loss: Tensor, trained: Sequence[Tensor]) -> dict[int, Tenso
     return {number: widen(each.to_dense()) for number, each in zip(numbers, found, strict=True) if each is not None}
 
 
-def compute_alone(program: Program, trained: Sequence[Tensor], batch: Mapping[Path, Any], rows: int) -> Computed:
+def compute_alone(trace: Trace, trained: Sequence[Tensor], batch: Mapping[Path, Any], rows: int) -> Computed:
     """Return the gradient of one person, by plain PyTorch."""
     with torch.enable_grad(), ClassWeights(rows) as mode:
-        loss = program.run(batch)
+        loss = trace.run(batch)
     gradients: dict[int, Gradients] = {
         number: Whole(each.reshape(1, -1)) for number, each in compute_gradient(loss, trained).items()
     }
@@ -41,18 +41,18 @@ def compute_alone(program: Program, trained: Sequence[Tensor], batch: Mapping[Pa
 
 
 class Clipper:
-    """Adds the clipped gradients of a program to some totals.
+    """Adds the clipped gradients of a trace to some totals.
 
     Args:
         largest: The largest class weight; see `class_weights`.
     """
 
-    def __init__(self, program: Program, trained: Sequence[Tensor], max_norm: float, largest: float) -> None:
-        self._program = program
+    def __init__(self, trace: Trace, trained: Sequence[Tensor], max_norm: float, largest: float) -> None:
+        self._trace = trace
         self._trained = trained
         self._max_norm = max_norm
         self.largest = largest
-        self._together: Together | None = Together(program, trained)
+        self._together: Together | None = Together(trace, trained)
         self._first_size = 0  # of the person whose memory was measured
         self.has_dropped = False
         """Whether a person's gradient was not finite, and has counted as zero."""
@@ -89,16 +89,16 @@ class Clipper:
 
     def _compute(self, group: Group, places: Tensor) -> Computed | None:
         """Return the gradients of some people; None if they have to be computed one by one."""
-        program = self._program
-        if not group.tensors.keys() >= set(program.inputs):
+        trace = self._trace
+        if not group.tensors.keys() >= set(trace.inputs):
             self._together = None
-        with program.restore_attributes():
+        with trace.restore_attributes():
             if self._together is None:
                 if len(places) > 1:
                     return None
-                return compute_alone(program, self._trained, group.take(int(places[0])), group.rows)
+                return compute_alone(trace, self._trained, group.take(int(places[0])), group.rows)
             try:
-                batches = {path: group.tensors[path][places] for path in program.inputs}
+                batches = {path: group.tensors[path][places] for path in trace.inputs}
                 return self._together.compute(batches, len(places), group.rows)
             except (Diverged, QuorateError):
                 raise

@@ -21,7 +21,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import count_writes, get_storage_id
 from quorate.loops.privacy.gradients.attributes import Attributes, list_tensors
 from quorate.loops.privacy.gradients.numbers import Followed, follow, to_plain
-from quorate.loops.privacy.gradients.program import BATCH, NO_VALUE, Call, Source, is_source
+from quorate.loops.privacy.gradients.trace import BATCH, NO_VALUE, Call, Source, is_source
 from quorate.loops.privacy.gradients.trees import replace, walk
 from quorate.loops.script.frames import list_script_frames
 from quorate.loops.script.hooks import SharedPatch
@@ -183,7 +183,7 @@ class Recording:
         return isinstance(value, Tensor | Followed) or self._find(value) is not None
 
     def _describe(self, inputs: _Inputs, value: Any) -> Any:
-        """Return what stands for an argument in the program."""
+        """Return what stands for an argument in the trace."""
         known = self._find(value)
         if isinstance(value, Tensor):
             known = known or self._find_attribute(value)
@@ -337,7 +337,7 @@ class Recording:
     def record_module(
         self, module: nn.Module, positional: Sequence[Any], named: Mapping[str, Any], run: Callable[[], Any]
     ) -> Any:
-        """Make a module's call, which the program repeats as a whole."""
+        """Make a module's call, which the trace repeats as a whole."""
         with self.pause():
             parameters = list(module.parameters())
         if not parameters and type(module).__module__.startswith("torch.nn.modules.loss"):

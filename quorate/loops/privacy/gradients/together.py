@@ -20,7 +20,7 @@ from torch.nn import functional, grad
 from quorate.core import torch_internals as internals
 from quorate.loops.privacy.gradients.class_weights import ClassWeights
 from quorate.loops.privacy.gradients.layers import Entries, Gradients, Products, Whole, join, widen
-from quorate.loops.privacy.gradients.program import Program
+from quorate.loops.privacy.gradients.trace import Trace
 from quorate.loops.privacy.gradients.trees import Path
 from quorate.training.call_mode import find_tensors
 
@@ -187,10 +187,10 @@ class _PeopleMode(ClassWeights):
 
 
 class Together:
-    """Runs a program for several people at once, if `torch.vmap` can."""
+    """Runs a trace for several people at once, if `torch.vmap` can."""
 
-    def __init__(self, program: Program, trained: Sequence[Tensor]) -> None:
-        self._program = program
+    def __init__(self, trace: Trace, trained: Sequence[Tensor]) -> None:
+        self._trace = trace
         self._trained = trained
         self.entries: int | None = None
         """About the numbers that one person of the first call has needed in memory."""
@@ -207,7 +207,7 @@ class Together:
             mode.level = internals.get_vmap_level()
             mode.views = own
             with mode:
-                loss = self._program.run(batch)
+                loss = self._trace.run(batch)
             return loss, loss.new_ones(()) if mode.own is None else mode.own.detach()
 
         with warnings.catch_warnings(), torch.enable_grad():

@@ -68,7 +68,7 @@ def _have_same_ends(first: Any, second: Any) -> bool:
     return len(ours) == len(theirs) and all(map(_are_same, ours, theirs))
 
 
-class Program:
+class Trace:
     """Computes a loss from the leaves of a batch.
 
     Args:
@@ -95,7 +95,7 @@ class Program:
         return self._count_writes() != self._writes
 
     def find_difference(self, calls: Sequence[Call]) -> Call | None:
-        """Return the first of some calls that differs from this program's; None if all agree."""
+        """Return the first of some calls that differs from this trace's; None if all agree."""
         for ours, theirs in zip(self.calls, calls, strict=False):
             is_same = ours.function == theirs.function
             if not is_same and isinstance(ours.function, nn.Module) and isinstance(theirs.function, nn.Module):
