@@ -18,6 +18,7 @@ from quorate.core.terminal import escape_line
 
 if TYPE_CHECKING:
     from quorate.loops.privacy.register import Row
+    from quorate.network.identity.credentials import ClientIdentity
 
 _DELTA = 1e-5
 _NOUNS = {"opacus": "Opacus step", "recipe": "recipe's update"}
@@ -35,16 +36,21 @@ def ledger(
         int | None, typer.Option(help="The parties that may help the server. Default: that of the limit, or 1.")
     ] = None,
     people: Annotated[bool, typer.Option("--people", help="With --limit: each run must declare `people`.")] = False,
+    replace: Annotated[
+        bool, typer.Option("--replace", help="With --limit: begin a new ledger in place of one that is lost for good.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Print the register of all runs in a party's privacy ledger. --limit sets a limit that no script can raise."""
-    from quorate.loops.federation.member.ledgers import create_folder, read_ledger
+    from quorate.loops.federation.member.ledgers import create_folder, read_ledger, require_no_loss
     from quorate.loops.privacy.account import format_epsilon, require_unit
     from quorate.loops.privacy.guarantee import make_guarantee
     from quorate.loops.privacy.register import list_runs
     from quorate.privacy.differential.ledger import Ledger
 
-    path = _find_ledger(file)
+    path, identity = _find_ledger(file)
+    if not replace or limit is None:
+        require_no_loss(path, identity)
     if limit is not None:
         make_guarantee(epsilon=limit, delta=_DELTA if delta is None else delta, colluding=colluding or 0)
         create_folder(path)
@@ -62,6 +68,8 @@ def ledger(
         if limit is not None:
             require_unit(own, terms.has_people)
             own.set_limit(terms)
+            if replace:
+                own.note_replacement()
     rows = list_runs(own, terms.delta, terms.colluding)
     spent = rows[-1].total if rows else 0.0
     if as_json:
@@ -76,22 +84,25 @@ def ledger(
         f"Spent: {terms.model_copy(update={'epsilon': float(format_epsilon(spent))}).describe()}",
         f"Limit: {own.limit.describe() if own.limit else 'none, so only the `epsilon` of each script limits it'}",
     ]
+    if own.is_replacement:
+        lines.append("This ledger replaces a lost one, and lacks what that has recorded.")
     out_console.print("\n".join(lines), markup=False, soft_wrap=True)
 
 
-def _find_ledger(file: Path) -> Path:
-    """Return a ledger itself, or that of an invitation."""
+def _find_ledger(file: Path) -> tuple[Path, ClientIdentity | None]:
+    """Return a ledger itself, or that of an invitation with its identity."""
     from quorate.loops.federation.member.invitation import read_invitation
     from quorate.loops.federation.member.ledgers import find_default_ledger
 
     if file.suffix != ".json":
-        return file
+        return file, None
     if file.is_file() and file.read_bytes().startswith(b'{"privacy_ledger"'):
-        return file
-    found = find_default_ledger(read_invitation(file).identity)
+        return file, None
+    identity = read_invitation(file).identity
+    found = find_default_ledger(identity)
     if found is None:
         raise DataError(f"`{file}` is a shared secret, which has no ledger", "name the ledger's file")
-    return found
+    return found, identity
 
 
 def _make_table(rows: Sequence[Row]) -> Table:

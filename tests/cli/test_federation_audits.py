@@ -20,6 +20,7 @@ def started(monkeypatch):
 
     monkeypatch.setattr("quorate.network.identity.credentials.ClientIdentity.load", lambda path: path.name)
     monkeypatch.setattr("quorate.runs.run.load_recipe", lambda path, seed, _: (path.name, seed))
+    monkeypatch.setattr("quorate.runs.recipe.private_defaults.with_private_defaults", lambda recipe: recipe)
     monkeypatch.setattr(auditor, "read_clients", str)
     monkeypatch.setattr(auditor, "run_auditor", run_auditor)
     monkeypatch.setattr(command, "audit_script", lambda *each: started.append(each[:5]))

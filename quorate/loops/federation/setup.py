@@ -441,6 +441,10 @@ class Setup(BaseModel):
         for (name, ours), (_, theirs) in zip(self.settings, other.settings, strict=True):
             if ours != theirs and name == "own_data":
                 return "it gives `samples`, but the other workers don't" if theirs else "it lacks the others' `samples`"
+            if ours != theirs and name == "privacy" and ours is not None and theirs is not None:
+                differing = next(field for field, value in ours if value != getattr(theirs, field))
+                values = [getattr(each, differing) for each in (theirs, ours)]
+                return f"its `privacy` has {differing}={values[0]}, but the run's has {differing}={values[1]}"
             if ours != theirs and name == "secure_aggregation":
                 return _WITHOUT_MASKS if theirs else _WITH_MASKS
             if ours != theirs:

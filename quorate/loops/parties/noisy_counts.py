@@ -23,7 +23,7 @@ _SCORE_BINS = len(_SCORE_EDGES) + 1
 _TIME_BINS = 8
 _MOST_TIES = 0.4  # the largest error of the bins; it is 0.5 if all rows share one
 _EMPTY = 3.0  # deviations of a cell's noise, below which a group of cells counts as empty
-_FEWEST_ROWS = {"auc": 20.0, "c_index": 80.0}
+_FEWEST_ROWS = {"auc": 20.0, "c_index": 160.0}
 """In deviations of a cell's noise. With fewer, a ranking ends far nearer to 0.5 than its stated noise says."""
 _TRIALS = 32
 _MANY = 1e6  # a factor of the counts, since a C-index takes them for whole numbers

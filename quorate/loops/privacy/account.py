@@ -16,6 +16,7 @@ from quorate.privacy.differential.accounting import Release
 
 _PREPARATION = 0.1  # of the inverse variance that epsilon allows; the training then needs 5 % more noise
 _LEAST_REST = 1 / 8  # of a run's inverse variance; an earlier run may have left a tenth for its validations
+_SHARE_SLACK = 1.1  # of a share's noise, since runs with different batches don't add up exactly
 _WASTE = 2.0  # times the least possible noise, from which on a batch is too small
 
 Releases = Mapping[Release, float]
@@ -91,7 +92,7 @@ class Account:
             return noise
         others = {each: count / settings.share for each, count in accounting.total(prepared, reserve).items()}
         of_share = accounting.find_noise(others, release, times / settings.share, settings.delta, self.limit)
-        return None if of_share is None else max(noise, of_share)
+        return None if of_share is None or noise > _SHARE_SLACK * of_share else max(noise, of_share)
 
     def count_possible(self, release: Release, most: int, reserve: Releases | None = None) -> int:
         """Return how many of some releases fit into the rest, beside a reserve."""

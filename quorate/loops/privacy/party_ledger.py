@@ -6,6 +6,7 @@ It has the lines of `quorate.privacy.differential.ledger`. A charge has these fu
 
 The key `note` names the kind of each other line:
     start: `date` is the time of the file's first use, which tells it from other ledgers.
+    replacement: the officer has begun this file in place of a lost one, on a `date`.
     limit: the officer's `epsilon`, `delta`, `colluding` and `has_people`, from a `date` on.
     run: the `date` at which one process has begun to charge the `run`, and a `Source`.
     sharing: `parties` and `colluding` of the charges of 0.9, which lack them.
@@ -98,6 +99,7 @@ class PartyLedger:
         self.on_first_charge: Callable[[], None] = lambda: None
         self.start = ""
         self.limit: Guarantee | None = None
+        self.is_replacement = False
         self.entries: Counter[Entry] = Counter()
         self.sources: dict[str, Source] = {}
         self.dates: dict[str, str] = {}
@@ -118,6 +120,7 @@ class PartyLedger:
         notes = {each["note"]: each for each in lines if "note" in each}
         if "start" in notes:
             self.start = str(notes["start"]["date"])
+        self.is_replacement = "replacement" in notes
         if "limit" in notes:
             self.limit = Guarantee(**{name: notes["limit"][name] for name in Guarantee.LIMIT})
         if "sharing" in notes:
@@ -182,6 +185,11 @@ class PartyLedger:
         self.begin()
         self._ledger.add_note("limit", {"date": _now(), **limit.model_dump(include=set(Guarantee.LIMIT))})
         self.limit = limit
+
+    def note_replacement(self) -> None:
+        """Record that the officer knows of an earlier ledger, whose charges this one lacks."""
+        self._ledger.add_note("replacement", {"date": _now()})
+        self.is_replacement = True
 
     def charge(self, purpose: Purpose, release: Release, sharing: Sharing, has_people: bool, times: int = 1) -> None:
         """Record a release, and return once that is on the disk."""

@@ -145,7 +145,7 @@ class Payments:
         larger = suggest_batch_size(settings, release.noise_multiplier, release.among, epochs)
         if larger is not None and larger > release.drawn:
             self._party.warn(
-                f"a batch size of {release.drawn:g} is too small for this epsilon: the training gets over twice the"
+                f"a batch size of {release.drawn:.0f} is too small for this epsilon: the training gets over twice the"
                 f" noise that it would with large batches, and may learn little. Use a batch size of about {larger},"
                 " and a higher learning rate for the fewer steps"
             )

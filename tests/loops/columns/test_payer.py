@@ -26,6 +26,7 @@ def account(tmp_path, monkeypatch):
     charges = []
     return SimpleNamespace(
         path=tmp_path / "ledger",
+        limit=REQUEST.privacy.epsilon,
         charges=charges,
         charge=lambda release, parties: charges.append(release),
         count_possible=lambda release, most: most,
@@ -54,6 +55,13 @@ def test_any_change_gets_independent_noise_and_is_paid(account, rows, other):
     second = send(start(account, rows), "b", other)
     assert abs(np.corrcoef(first[10:], second[10:])[0, 1]) < 0.3
     assert len(account.charges) == 2
+
+
+def test_a_preparation_for_more_than_the_officers_limit_is_refused(account):
+    account.limit /= 2
+    with pytest.raises(RunError, match=f"give all parties epsilon={account.limit:g}"):
+        send(start(account), "b", "c")
+    assert not account.charges
 
 
 def test_nothing_is_paid_until_the_stages_start(account):

@@ -284,7 +284,7 @@ def test_a_holder_opens_each_upload_once_also_after_it_has_forgotten_it(monkeypa
     ("settings", "says"),
     [
         ({"workers": 2}, "at least 3"),
-        ({"aggregator": "median"}, "`audits` instead"),
+        ({"aggregator": "median"}, "`audits` can check"),
         ({"codec": "int2"}, "leave out `codec`"),
         ({"members": ["anna"]}, "quorate federation key"),
         ({"epsilon": 3}, "Opacus"),

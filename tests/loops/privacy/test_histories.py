@@ -15,7 +15,7 @@ pytestmark = [
     pytest.mark.promise,
     pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning", "ignore:Optimal order"),
 ]
-SEEDS = [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 40))]
+SEEDS = [pytest.param(69, marks=pytest.mark.integration), *(pytest.param(n, marks=pytest.mark.slow) for n in range(40))]
 if "QUORATE_HISTORIES" in os.environ:
     SEEDS = range(*map(int, os.environ["QUORATE_HISTORIES"].split(":")))
 

@@ -139,7 +139,10 @@ def test_a_ledger_that_lacks_charges_is_refused_until_the_officer_replaces_it(le
         with pytest.raises(DataError, match="this machine has seen it with 8 charges"):
             spend(invitation, ledger=ledger)
     path.unlink(missing_ok=True)
-    command(path, "--limit", 2)
+    for arguments in ((), ("--limit", 2)):
+        with pytest.raises((AssertionError, DataError), match="8 charges"):
+            command(path, *arguments)
+    command(path, "--limit", 2, "--replace")
     assert spend(ledger=ledger) == outside(4)
 
 

@@ -17,7 +17,7 @@ def align(folder, design, by_site):
     validation = Validation(design=design, pooled=Performance(), by_site=by_site)
     write_study(folder, Study(sites={0: "a", 1: "b"}, target="y", validations=(validation,)))
     write_json(folder / "clients.json", {"federated": [0.975, 0.8], "alone": [0.9, 0.7], "pooled": [None, None]})
-    clients = SimpleNamespace(study=StudySettings(), training=SimpleNamespace(shards=[None]))
+    clients = SimpleNamespace(keeps_results=False, study=StudySettings(), training=SimpleNamespace(shards=[None]))
     compared = {
         "notes": ["earlier"],
         "alone": None,

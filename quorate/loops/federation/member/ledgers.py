@@ -72,7 +72,7 @@ def _make_loss_error(path: Path, witness: str, charges: int) -> DataError:
         " epsilon without them would be too low",
         "restore the file, or name its present place as `ledger`. If it is lost for good, or the rows are of other"
         " people, remove any copy, and let the officer begin a new one with the epsilon that is left:"
-        f" quorate ledger {quote_path(path)} --limit EPSILON",
+        f" quorate ledger {quote_path(path)} --limit EPSILON --replace",
     )
 
 
@@ -80,7 +80,7 @@ def _continues(ledger: PartyLedger, start: str, charges: int, may_be_replaced: b
     """Return whether a ledger has all that a witness has seen, or is one by which the officer has replaced that."""
     if ledger.start == start or not charges:
         return ledger.count_charges() >= charges
-    return may_be_replaced and ledger.limit is not None and ledger.start > start
+    return may_be_replaced and ledger.is_replacement and ledger.start > start
 
 
 def find_default_ledger(identity: ClientIdentity) -> Path | None:
@@ -98,6 +98,14 @@ def find_default_ledger(identity: ClientIdentity) -> Path | None:
             if any(each.name == identity.name and each.federation in ("", identity.federation) for each in sources):
                 return other
     return own
+
+
+def require_no_loss(path: Path, identity: ClientIdentity | None) -> None:
+    """Raise a `DataError` if a file is missing that this machine knows as a ledger, also as an invitation's."""
+    files = [_locate_memo(os.fsencode(path.resolve())), *([] if identity is None else [_locate_own_memo(identity)])]
+    for memo in filter(None, map(_read_memo, files)):
+        if memo.charges and not path.exists():
+            raise _make_loss_error(path, "this machine", memo.charges)
 
 
 def read_ledger(file: Ledger, home: Path | None = None) -> PartyLedger:

@@ -54,6 +54,7 @@ class Payer:
         assert request.privacy is not None
         self._account = account
         self._parties = request.workers
+        self._epsilon = request.privacy.epsilon
         self._release = Release(choose_preparation_noise(request.privacy))
         self._compute = partial(compute_with_noise, request, own, people, self._release.noise_multiplier)
         self._path = account.path.with_name(f"{account.path.name}.prepared")
@@ -84,6 +85,12 @@ class Payer:
         """
         name = digest_of_json(sorted(tickets)).hex()
         if name not in self._receipts.paid:
+            if self._account.limit < self._epsilon:  # all parties' noise follows from the script's
+                raise RunError(
+                    f"`epsilon` is {self._epsilon:g}, but the ledger `{self._account.path}` has the officer's limit of"
+                    f" {self._account.limit:g}, of which this preparation would take too much",
+                    f"give all parties epsilon={self._account.limit:g}",
+                )
             if self._receipts.unfinished >= _MOST_UNFINISHED:
                 raise RunError(
                     f"this party has paid for {self._receipts.unfinished} preparations that were not completed, and"

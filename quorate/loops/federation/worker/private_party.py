@@ -107,10 +107,9 @@ class PrivateParty(FederatedParty):
         super().exchange(number, is_scaled)
 
     def keep_gradients(self, number: int) -> None:
-        """Drop the gradients, which have no noise, and refuse a server that asks for local steps."""
+        """Drop the clipped sum, which has no noise, and refuse a server that asks for local steps."""
         super().keep_gradients(number)
         self._training.end_pass()
-        self._script.optimizers[number].zero_grad()
         if not self._connection.is_over:
             raise RunError(
                 "the server asks for local steps, which would have no noise",
