@@ -1,9 +1,10 @@
 """The time and the memory of a party's step with `privacy=`, against Opacus on the same rows.
 
-Reading: A step loads a Poisson sample, computes the clipped sum, adds noise from the generator that the tool uses, and
-runs SGD; nothing is sent. Each tool has a process of its own with one thread, and they take turns. The time is the
-median of the steps after the first. The memory is the process's peak, without what it had before its first step.
-Opacus has two modes: "hooks" keeps each row's gradient, and ghost clipping makes a second backward pass.
+Reading: A step loads a Poisson sample, computes the clipped sum, adds noise, and runs SGD; nothing is sent. Each tool
+has a process of its own with one thread, and they take turns. The time is the median of the steps after the first. The
+memory is the process's peak, as a whole and above what it had before. Opacus takes its noise from PyTorch's generator,
+and Quorate from a cryptographic one. Opacus has two modes: "hooks" keeps each row's gradient, and ghost clipping makes
+a second backward pass.
 
 The MLP has the layers 784, 256, 256 and 10. The CNN is that of Opacus's example for MNIST. The transformer is a
 `LlamaForSequenceClassification` with 2 layers of width 128, texts of 32 tokens, and LoRA of rank 8 on two projections.
@@ -108,7 +109,7 @@ def step_with_opacus(mode: str, model: nn.Module, optimizer: Any, loader: DataLo
 
 
 def serve(tool: str, make: Callable[[], Any], size: int, connection: Any) -> None:
-    """Make a step for each request, and answer with its seconds, and with the bytes by which the peak has risen."""
+    """Make a step for each request, and answer with its seconds, the peak's bytes, and those before the first step."""
     torch.manual_seed(0)
     model, x = make()
     loader = DataLoader(TensorDataset(x, torch.randint(10, (_ROWS,))), size)
@@ -120,7 +121,7 @@ def serve(tool: str, make: Callable[[], Any], size: int, connection: Any) -> Non
         began = time.process_time()
         next(steps)
         seconds = time.process_time() - began
-        connection.send((seconds, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before))
+        connection.send((seconds, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, before))
 
 
 def compare(name: str, size: int, seconds: float) -> None:
@@ -129,19 +130,21 @@ def compare(name: str, size: int, seconds: float) -> None:
     for tool in _TOOLS:
         connections[tool], other = context.Pipe()
         context.Process(target=serve, args=(tool, _MODELS[name], size, other), daemon=True).start()
-    found: dict[str, list[tuple[float, int]]] = {tool: [] for tool in _TOOLS}
-    while len(found["quorate"]) < 4 or sum(each for steps in found.values() for each, _ in steps[1:]) < seconds:
+    found: dict[str, list[tuple[float, int, int]]] = {tool: [] for tool in _TOOLS}
+    while len(found["quorate"]) < 3 or sum(each for steps in found.values() for each, *_ in steps[1:]) < seconds:
         for tool, connection in connections.items():
             connection.send(True)
             found[tool].append(connection.recv())
     for connection in connections.values():
         connection.send(False)
-    times = {tool: median(each for each, _ in steps[1:]) for tool, steps in found.items()}
+    times = {tool: median(each for each, *_ in steps[1:]) for tool, steps in found.items()}
     peaks = {tool: steps[-1][1] for tool, steps in found.items()}
+    rises = {tool: steps[-1][1] - steps[-1][2] for tool, steps in found.items()}
     row = f"{name}, {size:,} rows"
     ratios = {
         "time, over Opacus's faster mode": (times["quorate"] / min(times["hooks"], times["ghost"]), times),
-        "memory, over ghost clipping": (peaks["quorate"] / peaks["ghost"], peaks),
+        "peak memory, over ghost clipping": (peaks["quorate"] / peaks["ghost"], peaks),
+        "its rise, over ghost clipping": (rises["quorate"] / rises["ghost"], rises),
     }
     for column, (ratio, values) in ratios.items():
         figure(f"{row}: {column}", ratio, _GOAL, at_least=False, table="a step", row=row, column=column, **values)

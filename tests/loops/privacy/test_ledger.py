@@ -199,6 +199,15 @@ def test_four_runs_with_a_quarter_get_the_same_noise_and_spend_the_budget():
     assert add_up(read_charges(0)) == pytest.approx(0.997, abs=0.005)
 
 
+def test_a_share_that_no_longer_fits_is_refused():
+    for fits in (True, False):
+        with opened(invite("w0"), epsilon=1, share=0.7) as account:
+            noise = account.choose_noise(STEP, 2, {}, {})
+            assert (noise is not None) == fits
+            for _ in range(2 * fits):
+                account.charge(STEP._replace(noise_multiplier=noise), 3, "step")
+
+
 def test_the_register_has_each_run_and_can_be_read_during_one():
     spend()
     with opened(invite("site-7", federation="other"), ledger=HOME) as account:
