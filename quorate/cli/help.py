@@ -50,6 +50,7 @@ EXAMPLES = {
     "export": ["trained --format onnx --standalone"],
     "place": ["trained --cluster tiers.toml"],
     "audit": ["federated/fed_avg --compare"],
+    "ledger": ["north.json", "north.json --limit 3"],
     "attack": ["robust --attack sign_flip --defence median"],
     "federation init": ["net --host train.example.org"],
     "federation request": ["west"],

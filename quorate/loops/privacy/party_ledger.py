@@ -193,6 +193,7 @@ class PartyLedger:
 
     def charge(self, purpose: Purpose, release: Release, sharing: Sharing, has_people: bool, times: int = 1) -> None:
         """Record a release, and return once that is on the disk."""
+        self.begin()
         client = self.source.name + _PEOPLE if has_people else self.source.name
         if self.sources.get(self._run) != self.source:
             self._run = secrets.token_hex(8)

@@ -89,11 +89,12 @@ def case_the_server_reads_only_totals_and_no_rare_category(folder):
         seen = b"".join(each.read_bytes() for each in (*net.server.folder.iterdir(), net.run / "columns.json"))
         assert RARE.encode() not in seen
         assert RARE[:20] not in parties[1].log
-        require_pooled_result(quorate.PreparedColumns.load(net.run / "columns.json"), 0)
         assert (net.run / "columns.json").stat().st_mode & 0o077 == 0
         for each in [net.join(train_privately, 0), net.join(prepare_privately, 1)]:  # in the run of the exact totals
             assert "`prepare_columns` was called without `privacy` in this run" in each.wait()
         assert not read_charges(0, folder) + read_charges(1, folder)
+        # This comes last, since a forked party would inherit the loaded columns, and refuse them by itself.
+        require_pooled_result(quorate.PreparedColumns.load(net.run / "columns.json"), 0)
 
 
 def case_a_preparation_survives_the_loss_of_a_party_and_of_the_server(folder):

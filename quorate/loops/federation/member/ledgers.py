@@ -172,7 +172,7 @@ class OwnLedger:
             )
         if not self.ledger.entries:  # an earlier ledger at this place may have paid for the preparation that it names
             path.with_name(f"{path.name}.prepared").unlink(missing_ok=True)
-        self.ledger.begin()
+            self.ledger.begin()  # a ledger of 0.9 stays as it is until a server has admitted the party
         self.ledger.source = Source(identity.federation, identity.name)
         self._remember()
         self.ledger.on_first_charge = self._remember
@@ -180,6 +180,8 @@ class OwnLedger:
 
     def _remember(self) -> None:
         ledger = self.ledger
+        if not ledger.start:
+            return
         memo = _Memo(path=self._path, start=ledger.start, charges=ledger.count_charges(), is_named=self._is_named)
         for file in self._memo_files:
             if _read_memo(file) != memo:
@@ -193,6 +195,8 @@ class OwnLedger:
                 continue
             if not _continues(self.ledger, mark.start, mark.charges, may_be_replaced=not is_same_run):
                 raise _make_loss_error(self.ledger.path, "the server", mark.charges)
+        self.ledger.begin()
+        self._remember()
         self.ledger.source = self.ledger.source._replace(training=training)
 
     def make_mark(self) -> LedgerMark | None:

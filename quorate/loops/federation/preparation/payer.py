@@ -60,7 +60,6 @@ class Payer:
         self._path = account.path.with_name(f"{account.path.name}.prepared")
         self._hint = f"to pay for the next preparation anew: rm {quote_path(self._path)}"
         self._receipts = self._read()
-        self._write()
         self._secret = bytes.fromhex(self._receipts.secret)
         sums = sum_columns(request, own, people).tolist()
         term = [request.model_dump_json(), self._release.noise_multiplier, own.rows, len(set(people)), sums]
@@ -83,6 +82,7 @@ class Payer:
         Raises:
             RunError: If this party can't pay for that sum.
         """
+        self._write()  # others will pay for this ticket, so its secret must outlast a restart
         name = digest_of_json(sorted(tickets)).hex()
         if name not in self._receipts.paid:
             if self._account.limit < self._epsilon:  # all parties' noise follows from the script's

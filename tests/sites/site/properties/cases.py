@@ -175,6 +175,7 @@ def _privacy(draw, rules, folder):
             "bits": draw.one(None, rare=(8, 16)),
             "value_range": draw.one(None, 64.0, rare=(0.001,)),
         }
+        found["results_by_client"] = True if found["value_range"] == 64.0 else None
     if noise:
         found |= {"noise": noise, "noise_multiplier": draw.one(2.0, 4.0, 6.0, 8.0), "clip_norm": draw.one(0.1, 1.0)}
         found["clip_quantile"] = 0.5 if draw.chance(0.2 if noise == "central" and not is_secure else 0.005) else None
