@@ -203,11 +203,11 @@ def main() -> None:
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.optim.Adam([torch.zeros(1)])  # an optimizer imports much of PyTorch, which the forks then share
-    pairs, epochs, rounds = (1, 1, 2) if options.quick else (3, 10, 20)
+    pairs, epochs, rounds = (1, 1, 2) if options.quick else (2, 3, 20)
     compare("script, linear model", partial(run_script, 0, epochs), pairs)
     if not options.quick:
         compare("script, MLP", partial(run_script, _HIDDEN, epochs), pairs)
-    compare("recipe", partial(run_recipe, rounds), min(pairs, 2))
+    compare("recipe", partial(run_recipe, rounds), pairs)
 
 
 if __name__ == "__main__":

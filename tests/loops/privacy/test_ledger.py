@@ -227,6 +227,9 @@ def test_a_ledger_of_0_9_keeps_all_that_it_has_spent(has_records, secret):
     before = Path("w0-home/privacy.jsonl").read_bytes()
     charges = [each | {"noise_multiplier": each["noise_multiplier"] * sqrt(secret)} for each in read_charges(0)]
     assert spend(invite(file="w0.json"), steps=0) == pytest.approx(add_up(charges), abs=0.01)
+    assert Path("w0-home/privacy.jsonl").read_bytes() == before
+    with ExitStack() as stack:
+        OwnLedger(None, invite(file="w0.json"), stack).join(7, [])
     shutil.rmtree("w0-home/reports", ignore_errors=True)
     assert spend(invite(file="w0.json"), steps=0) == pytest.approx(add_up(charges), abs=0.01)
     assert Path("w0-home/privacy.jsonl").read_bytes().startswith(before)
