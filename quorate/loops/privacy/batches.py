@@ -78,11 +78,6 @@ class Batch(NamedTuple):
     collator: Collator
 
     @property
-    def copies(self) -> int:
-        """See `Draw`."""
-        return self.draw.copies
-
-    @property
     def shows_drawn(self) -> bool:
         """Whether the script gets exactly the drawn rows."""
         return len(self.draw.shown) == sum(map(len, self.draw.rows))

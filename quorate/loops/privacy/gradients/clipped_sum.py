@@ -277,7 +277,7 @@ class ClippedSum:
         assert self._sentinel is not None
         if self.most_batches is not None and self.batches >= self.most_batches:
             return
-        if batch.copies != self.copies:
+        if batch.draw.copies != self.copies:
             batch = batch.collator.load(batch.draw._replace(copies=self.copies))
         if not self._counted:
             self._totals = [

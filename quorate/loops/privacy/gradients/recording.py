@@ -18,11 +18,11 @@ from torch.autograd.function import BackwardCFunction
 from torch.utils.checkpoint import checkpoint
 
 from quorate.core.errors import QuorateError
-from quorate.core.torch_internals import count_writes, get_storage_id
+from quorate.core.torch_internals import get_storage_id
 from quorate.loops.privacy.gradients.attributes import Attributes, list_tensors
 from quorate.loops.privacy.gradients.numbers import Followed, follow, to_plain
 from quorate.loops.privacy.gradients.trace import BATCH, NO_VALUE, Call, Source, is_source
-from quorate.loops.privacy.gradients.trees import replace, walk
+from quorate.loops.privacy.gradients.trees import count_each_writes, replace, walk
 from quorate.loops.script.frames import list_script_frames
 from quorate.loops.script.hooks import SharedPatch
 from quorate.training.losses.reductions import DIVISIONS
@@ -104,10 +104,6 @@ class _Inputs:
 def _locate() -> str:
     frames = list_script_frames()
     return f"{basename(frames[0].f_code.co_filename)}:{frames[0].f_lineno}" if frames else "a library's line"
-
-
-def _count_writes(tensors: Sequence[Tensor]) -> list[int]:
-    return [0 if each.is_inference() else count_writes(each) for each in tensors]
 
 
 class Recording:
@@ -282,11 +278,11 @@ class Recording:
                     return result
                 run = lambda: result  # noqa: E731
             inputs, arguments = self._begin(positional, named)
-            before = _count_writes(inputs.tensors)
+            before = count_each_writes(inputs.tensors)
             result = function(*positional, **named) if run is None else run()
             if function in _SIZES:
                 return self._follow_sizes(function, arguments, inputs, result)
-            pairs = zip(inputs.tensors, before, _count_writes(inputs.tensors), strict=True)
+            pairs = zip(inputs.tensors, before, count_each_writes(inputs.tensors), strict=True)
             changed = [each for each, old, new in pairs if old != new]
             if name in ("__set__", "register_hook"):
                 changed = inputs.tensors[:1]
@@ -349,14 +345,14 @@ class Recording:
                 found = filter(None, map(self._find, self.attributes[module].list_values()))
                 if any(each.batches for each in found):
                     self._holders.add(module)
-            before = _count_writes(parameters)
+            before = count_each_writes(parameters)
         if parameters and torch.is_grad_enabled():  # the script's graph then keeps no activations
             run = partial(checkpoint, run, use_reentrant=False)
         result = self.record(module, positional, named, run)
         with self.pause():
             if is_new:
                 self.attributes[module].variables.keep_changed()
-            if _count_writes(parameters) != before:
+            if count_each_writes(parameters) != before:
                 raise QuorateError(
                     f"the forward pass of `{type(module).__name__}` changes parameters, as an embedding with `max_norm`"
                     " does. With `privacy`, only the noisy steps may do that",

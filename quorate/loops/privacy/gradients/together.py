@@ -49,7 +49,7 @@ class _Tap(NamedTuple):
     """A layer's output, and a function that turns its gradient into those of the layer's parameters."""
 
     edge: GradientEdge
-    convert: Callable[[Tensor], list[tuple[int | None, Gradients]]]
+    convert: Callable[[Tensor], list[tuple[int, Gradients]]]
 
 
 class _PeopleMode(ClassWeights):
@@ -75,7 +75,7 @@ class _PeopleMode(ClassWeights):
         if getattr(function, "__name__", "") == "__get__" and id(args[0]) not in self._numbers:
             return function(*args)
         if internals.has_saved_tensors_hooks() or internals.get_vmap_level() != self.level:
-            raise NotImplementedError  # a checkpoint would run again outside `vmap`
+            raise RuntimeError("a checkpoint or an inner transform would run outside this `vmap`")
         if function in _READS:
             return self._read(function, args[0])
         result = None
@@ -133,7 +133,7 @@ class _PeopleMode(ClassWeights):
         flat = inputs.reshape(-1, inputs.shape[-1])
         kept = flat.detach()
 
-        def convert(gradients: Tensor) -> list[tuple[int | None, Gradients]]:
+        def convert(gradients: Tensor) -> list[tuple[int, Gradients]]:
             gradients = widen(gradients).reshape(self._people, -1, gradients.shape[-1])
             products = Products(widen(kept).reshape(self._people, -1, kept.shape[-1]), gradients)
             return [(of_weight, products)] + ([] if of_bias is None else [(of_bias, Whole(gradients.sum(1)))])
@@ -149,7 +149,7 @@ class _PeopleMode(ClassWeights):
         flat = indices.reshape(self._people, -1).long().clone()
         padding = options.get("padding_idx")
 
-        def convert(gradients: Tensor) -> list[tuple[int | None, Gradients]]:
+        def convert(gradients: Tensor) -> list[tuple[int, Gradients]]:
             gradients = widen(gradients).reshape(*flat.shape, -1)
             if padding is not None:
                 gradients = gradients.masked_fill((flat == padding % len(weight))[..., None], 0)
@@ -173,11 +173,11 @@ class _PeopleMode(ClassWeights):
         def to_channels(tensor: Tensor) -> Tensor:
             return widen(tensor).reshape(people, rows, *tensor.shape[1:]).transpose(0, 1).flatten(1, 2)
 
-        def convert(gradients: Tensor) -> list[tuple[int | None, Gradients]]:
+        def convert(gradients: Tensor) -> list[tuple[int, Gradients]]:
             shape = (people * len(weight), *weight.shape[1:])
             groups = people * options.get("groups", 1)  # so each person has channels of their own
             whole = find_gradient(to_channels(kept), shape, to_channels(gradients), groups=groups)
-            found: list[tuple[int | None, Gradients]] = [(of_weight, Whole(whole.reshape(people, -1)))]
+            found: list[tuple[int, Gradients]] = [(of_weight, Whole(whole.reshape(people, -1)))]
             if of_bias is not None:
                 found.append((of_bias, Whole(widen(gradients).reshape(people, rows, len(weight), -1).sum((1, 3)))))
             return found
@@ -217,8 +217,8 @@ class Together:
             wanted: list[Any] = [*missed, *views, *(each.edge for each in mode.taps)]
             found = list(torch.autograd.grad(losses.sum(), wanted, allow_unused=True))
         if any(each is not None for each in found[: len(missed)]):
-            raise NotImplementedError  # a call that no mode sees, as in TorchScript, has used a parameter itself
-        parts: dict[Any, list[Gradients]] = defaultdict(list)
+            raise RuntimeError("a call that no mode sees, as in TorchScript, has used a shared parameter")
+        parts: dict[int, list[Gradients]] = defaultdict(list)
         for tap in reversed(mode.taps):
             if (gradients := found.pop()) is not None:
                 for number, part in tap.convert(gradients):

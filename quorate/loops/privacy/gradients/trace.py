@@ -10,9 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
-from quorate.core.torch_internals import count_writes
 from quorate.loops.privacy.gradients.attributes import Attributes
-from quorate.loops.privacy.gradients.trees import Path, are_same, fetch, list_ends, replace
+from quorate.loops.privacy.gradients.trees import Path, are_same, count_each_writes, fetch, list_ends, replace
 
 BATCH = -1
 NO_VALUE: Any = object()
@@ -85,14 +84,11 @@ class Trace:
         """The paths of the batch that it uses."""
         self._tensors = [each for each in ends if isinstance(each, Tensor) and not each.requires_grad]
         self._tensors += [each for module in attributes for each in module.parameters() if not each.requires_grad]
-        self._writes = self._count_writes()
-
-    def _count_writes(self) -> list[int]:
-        return [0 if each.is_inference() else count_writes(each) for each in self._tensors]
+        self._writes = count_each_writes(self._tensors)
 
     def has_other_constants(self) -> bool:
         """Return whether anybody has changed a frozen parameter, or a tensor that it takes from the script."""
-        return self._count_writes() != self._writes
+        return count_each_writes(self._tensors) != self._writes
 
     def find_difference(self, calls: Sequence[Call]) -> Call | None:
         """Return the first of some calls that differs from this trace's; None if all agree."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 
+from quorate.core.torch_internals import count_writes
 from quorate.loops.script.values import are_equal, list_leaves, list_parts
 
 Path = tuple[Any, ...]
@@ -67,6 +68,11 @@ def list_ends(value: Any) -> Iterator[Any]:
             yield from (slice, each.start, each.stop, each.step)
         else:
             yield each
+
+
+def count_each_writes(tensors: Iterable[Tensor]) -> list[int]:
+    """Return how often each tensor was changed in place; one of inference mode keeps no count."""
+    return [0 if each.is_inference() else count_writes(each) for each in tensors]
 
 
 def are_same(first: Any, second: Any) -> bool:
