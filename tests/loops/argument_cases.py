@@ -69,6 +69,11 @@ def case_the_manual_shows_which_arguments_work_together(folder):
     """`QUORATE_WRITE_TABLE=1` writes the table into the manual."""
     warnings.simplefilter("ignore")
     rank = join()
+    # Each rank has federations of its own, whose workers keep ledgers.
+    own = folder / f"rank{rank}"
+    own.mkdir(parents=True)
+    os.chdir(own)
+    os.environ["XDG_STATE_HOME"] = str(own / "state")
     before, heading, after = PAGE.read_text().partition("## Which arguments work together")
     columns = list((PROGRAMS | OTHERS).items())[:-1]
     pairs = {

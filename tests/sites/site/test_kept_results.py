@@ -10,7 +10,7 @@ from quorate.runs.federation.own_results import limit_comparisons
 from quorate.statistics.checks.findings import _TEXTS
 from quorate.tasks.data.description import Difference
 from tests.sites.disclosure.federation import FILE, Federation
-from tests.sites.site.test_plans import make_tables
+from tests.sites.site.trial_tables import make_tables
 
 TRAINING = {
     "task": {"name": "table", "file": FILE, "target": "sick", "predictors": ["age", "arm"]},

@@ -1,6 +1,5 @@
 """Analysis plans at real sites with rules: one approval, and what it does not cover."""
 
-import numpy as np
 import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
@@ -9,6 +8,7 @@ from quorate.sites.home.site import Training
 from quorate.sites.queue.recipes import load_queued_recipe
 from quorate.sites.site import work
 from tests.sites.disclosure.federation import FILE, Federation, format_recipe, without_private_defaults, write_table
+from tests.sites.site.trial_tables import make_tables
 
 PLAN = {
     "name": "trial: part 1",
@@ -20,26 +20,6 @@ PLAN = {
     "terms": ["age", "arm * sex", "weight", "C(stage)"],
     "subgroups": ["sex", "I(age >= 60)"],
 }
-
-
-def make_tables(sites=3):
-    generator = np.random.default_rng(0)
-    rows = [
-        {
-            "id": f"P{number:04}",
-            "age": int(generator.integers(30, 90)),
-            "sex": generator.choice(["female", "male"]),
-            "arm": generator.choice(["drug", "placebo"]),
-            "stage": int(generator.integers(1, 4)),
-            "weight": None if number % 100 == 7 else round(generator.normal(75, 10), 1),
-            "sick": int(generator.integers(2)),
-            "cost": round(generator.uniform(100, 900)),
-            "days": int(generator.integers(1, 900)),
-            "died": generator.choice(["no", "yes"]),
-        }
-        for number in range(120 * sites)
-    ]
-    return [rows[site::sites] for site in range(sites)]
 
 
 def format_study(formula, plan=PLAN, **task):
