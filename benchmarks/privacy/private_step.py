@@ -77,7 +77,7 @@ def step_with_quorate(model: nn.Module, optimizer: Any, loader: DataLoader[Any])
     criterion = nn.CrossEntropyLoss()
     with ExitStack() as stack:
         clipped = ClippedSum(trained, 1.0, False, stack)
-        batches = Sampler(range(_ROWS), lambda: clipped.copies).draw(loader, size / _ROWS)
+        batches = Sampler(range(_ROWS), clipped).draw(loader, size / _ROWS)
         while True:
             with clipped.pause():
                 batch = next(batches)

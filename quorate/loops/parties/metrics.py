@@ -18,7 +18,7 @@ from quorate.core.torchrun import under_torchrun
 from quorate.loops.log import is_name, is_number
 from quorate.loops.parties.binned import MOST_WORDS, Binning, count_words, find_last_stage
 from quorate.loops.parties.noisy_counts import Counts
-from quorate.loops.parties.noisy_metrics import count_poolable, read_bounds
+from quorate.loops.parties.noisy_metrics import Withheld, count_poolable, read_bounds
 from quorate.loops.parties.party import Party
 from quorate.loops.parties.predictions import Predictions, read_column
 from quorate.loops.parties.sums import OwnMetrics, Pooled
@@ -94,7 +94,8 @@ def pool_metrics(
 
     With `privacy`, epsilon covers the result: it is computed from counts with noise, whose size is printed beside it.
     Pass a value for each row then, with its `bounds`. A single number has no limit to what one row can do to it, so it
-    stays at the party, and is returned as it is. A run has epsilon for one call after each epoch, and for one more.
+    stays at the party, and so does any metric with Opacus. Its result is a NaN that raises an error if the script
+    compares it. A run has epsilon for one call after each epoch, and for one more.
 
     A federation's server records the result with the round whose model was validated, and keeps that model for
     `quorate export --step`. It writes the best one to `best.safetensors`.
@@ -113,8 +114,8 @@ def pool_metrics(
         people: The person of each held-out row, if `privacy` has `people`. Each person then counts equally.
 
     Returns:
-        The pooled metrics of the weights that the model holds. Outside a federation or a process group, and with
-        Opacus, these are those of this party's rows.
+        The pooled metrics of the weights that the model holds. Outside a federation or a process group, these are
+        those of this party's rows.
 
     Raises:
         QuorateError: If a value is none of these, or the loop has no `samples=`.
@@ -166,21 +167,22 @@ def _find_means(own: OwnMetrics, count_noisy: Callable[[Party, int], Counts | No
             "`quorate.pool_metrics` needs parties with their own data",
             "give `samples=len(dataset)` to `quorate.distributed`; to record a number, use `quorate.log`",
         )
+    withheld = dict.fromkeys(alone, Mean(Withheld(nan), 0, 0))
     if party.keeps_steps:
         party.log(f"on this party's {own.rows:,} held-out rows, {_describe(alone)}")
-        party.warn("with Opacus, no metric leaves a party, so `pool_metrics` returns this party's own metrics")
-        return alone
+        party.warn("with Opacus, no metric leaves a party, so `pool_metrics` returns NaN")
+        return withheld
     own = own._replace(is_of_own_model=has_own_model())
     if party.weigh_held_out is None:
         return dict.fromkeys(alone, Mean(None, 0, 0)) | _pool(party, own, alone)
     counts = count_noisy(party, own.rows)
     if counts is None:
         party.log(f"on this party's {own.rows:,} held-out rows, {_describe(alone)}")
-        return alone
+        return withheld
     names = [each.name for each in counts.forms]
     goal = own.goal if own.goal is not None and own.goal[0] in names else None
     own = OwnMetrics(own.rows, {}, goal, own.is_of_own_model, noisy=counts)
-    return alone | dict.fromkeys(names, Mean(None, 0, 0)) | _pool(party, own, alone)
+    return withheld | dict.fromkeys(names, Mean(None, 0, 0)) | _pool(party, own, alone)
 
 
 def _require_names(given: Mapping[str, Any]) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from math import nan
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -19,19 +20,35 @@ from quorate.programs.rounds.messages import LARGEST_BOUND, Form
 Bounds = Mapping[str, tuple[float, float]]
 
 _NO_PEOPLE = (
-    "with `privacy` for each person, no metric leaves this party, so `pool_metrics` returns its own; to pool them, pass"
-    ' the person of each held-out row, as in people=held_out["patient"]'
+    "with `privacy` for each person, no metric leaves this party, so `pool_metrics` returns NaN; to pool them, pass the"
+    ' person of each held-out row, as in people=held_out["patient"]'
 )
 _UNBOUNDED = (
     "`{name}` stays at this party, since nothing limits what one row does to it, which `privacy` needs. `pool_metrics`"
-    " returns this party's own value, so don't stop early or set a rate by it. To pool it, {remedy}, as in"
-    ' bounds={{"{name}": {example}}}'
+    ' returns NaN for it. To pool it, {remedy}, as in bounds={{"{name}": {example}}}'
 )
 _OF_NUMBERS = {
     "remedy": 'pass one value for each row (a loss with reduction="none") and their range',
     "example": "(0, 5)",
 }
 _OF_TIMES = {"remedy": "pass the range of its times", "example": "(0, 3650)"}
+
+
+class Withheld(float):
+    """The NaN of a metric that may not leave the parties. It prints, but stops a script that would decide by it."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return float, (nan,)
+
+    def _refuse(self, *_: Any) -> NoReturn:
+        raise QuorateError(
+            "the script compares or converts a metric that `pool_metrics` could not pool, since it would leave the"
+            " parties without noise. Early stopping or a plateau rule would go wrong",
+            'with `privacy=`, pass a value for each row and its range, as in `pool_metrics(loss=losses, bounds={"loss":'
+            " (0, 5)}, ...)`; then repeat the command, which keeps the paid steps",
+        )
+
+    __lt__ = __le__ = __gt__ = __ge__ = __float__ = _refuse
 
 
 def _is_boolean(value: Any) -> bool:

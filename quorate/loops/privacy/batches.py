@@ -8,7 +8,7 @@ import secrets
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -20,6 +20,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.global_generators import RandomState, seed_all_temporarily, set_seed
 from quorate.core.torch_internals import TWISTER_WORDS, set_twister_words
 from quorate.loops.privacy.gradients.trees import Path, replace, walk
+from quorate.loops.script.outer_state import OuterState, StateChanged, keep_states
 from quorate.loops.work.loaders import has_indices
 from quorate.privacy.differential.randomness import uniform
 
@@ -41,6 +42,11 @@ class Draw(NamedTuple):
     rows: Sequence[Sequence[int]]
     shown: Sequence[int]
     copies: int
+
+    @property
+    def indices(self) -> list[int]:
+        """Those of all drawn rows."""
+        return [row for each in self.rows for row in each]
 
 
 class Group(NamedTuple):
@@ -80,12 +86,14 @@ class Batch(NamedTuple):
     @property
     def shows_drawn(self) -> bool:
         """Whether the script gets exactly the drawn rows."""
-        return len(self.draw.shown) == sum(map(len, self.draw.rows))
+        return self.draw.shown == self.draw.indices
 
     def list_examples(self) -> Sequence[Sequence[int]]:
         """Return the rows of some people; single ones if too few people were drawn."""
         rows = self.draw.rows
-        return rows if len(rows) >= _EXAMPLES else [[each] for each in self.draw.shown]
+        if len(rows) >= _EXAMPLES:
+            return rows
+        return [[each] for each in dict.fromkeys([*self.draw.indices, *self.draw.shown])]
 
 
 @contextmanager
@@ -104,6 +112,20 @@ def draw_secretly(device: torch.device) -> Iterator[None]:
         yield
     finally:
         before.restore()
+
+
+@contextmanager
+def keep_variables(states: Sequence[OuterState]) -> Iterator[None]:
+    """Enter `keep_states`, and refuse a state that was not known in time."""
+    try:
+        with keep_states(states):
+            yield
+    except StateChanged:
+        raise QuorateError(
+            "for one person alone, the model or the collate function has changed a variable that whole batches leave"
+            " as it is. Through it, one row could change the gradients of the other rows",
+            "write to no global variable there, and to no object outside the module",
+        ) from None
 
 
 def _copy_containers(rows: Sequence[Any]) -> Any:
@@ -129,6 +151,25 @@ class Collator(Dataset[Any]):
         self._dataset = loader.dataset
         self._collate: Callable[[Any], Any] = loader.collate_fn
         self.sentinel = sentinel
+        self._variables = OuterState([self._collate])
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the variables, since a loader's new process has its own."""
+        return {name: each for name, each in vars(self).items() if name != "_variables"}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._variables = OuterState([self._collate])
+
+    def serves(self, loader: DataLoader[Any]) -> bool:
+        """Return whether a loader has this data set and this collate function."""
+        return loader.dataset is self._dataset and loader.collate_fn == self._collate
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether a batch has only tensors, whose sizes follow from the number of rows."""
+        leaves = self.sentinel.first[1].values()
+        return self._collate is default_collate and all(isinstance(each, Tensor) for each in leaves)
 
     def __getattr__(self, name: str) -> Any:
         """Show the script's data set to its `worker_init_fn`."""
@@ -156,14 +197,15 @@ class Collator(Dataset[Any]):
         return {path: each.clone() if isinstance(each, Tensor) else each for path, each in leaves.items()}
 
     def __getitem__(self, draw: Any) -> tuple[Any, list[Group], dict[Path, Any]]:
-        indices = [row for each in draw.rows for row in each]
+        indices = draw.indices
         with draw_secretly(torch.device("cpu")):
             wanted = list(dict.fromkeys([*indices, *draw.shown]))
             rows = dict(zip(wanted, self.read(wanted), strict=True))
             shown = [rows[each] for each in draw.shown]
             if self._collate is not default_collate:
-                groups = self._collate_each(draw, rows)
                 shown = self._collate(_copy_containers(shown))
+                with keep_variables([self._variables]):
+                    groups = self._collate_each(draw, rows)
             else:
                 shown = default_collate(shown)
                 stacked = shown if indices == draw.shown or not indices else default_collate([rows[i] for i in indices])
@@ -193,6 +235,7 @@ class Collator(Dataset[Any]):
         alike = defaultdict(list)
         for person, indices in zip(draw.people.tolist(), draw.rows, strict=True):
             own = self.repeat([rows[each] for each in indices], draw.copies)
+            self._variables.reset()
             leaves = self.collate_leaves(own)
             shapes = tuple((path, each.shape, each.dtype) for path, each in leaves.items() if isinstance(each, Tensor))
             alike[len(own), shapes].append((person, leaves))
@@ -225,46 +268,70 @@ def _keep(loaded: Any) -> Any:
     return loaded
 
 
+class Progress(Protocol):
+    """What the steps so far mean for the next draws; see `ClippedSum`."""
+
+    copies: int
+    used: int
+
+
 class Sampler:
     """Draws the batches of one run, in each of which each person is with the same probability.
 
     Args:
         people: The number of each row's person, counted from 0.
-        get_copies: Returns `Draw.copies`.
     """
 
-    def __init__(self, people: Sequence[int], get_copies: Callable[[], int]) -> None:
+    def __init__(self, people: Sequence[int], progress: Progress) -> None:
         self._rows: list[list[int]] = [[] for _ in range(max(people) + 1)]
         for row, person in enumerate(people):
             self._rows[person].append(row)
         self._count = len(people)
-        self._get_copies = get_copies
-        self._sentinel: SentinelRows | None = None
+        self._progress = progress
+        self._collator: Collator | None = None
+        self._halves: list[list[int]] = []
 
-    def _draw(self, rate: float, is_first: bool) -> Draw:
+    def _list_half(self, number: int) -> list[int]:
+        """Return the rows of one of two random halves of the people."""
+        if not self._halves:
+            order = np.argsort(uniform(len(self._rows), os.urandom)).tolist()
+            self._halves = [[row for each in order[half::2] or order for row in self._rows[each]] for half in (0, 1)]
+        return self._halves[number]
+
+    def _draw(self, rate: float, is_first: bool, is_plain: bool) -> Draw:
         # Sampling lowers epsilon only while it is secret, so the script's seed must not decide it.
         people = np.flatnonzero(uniform(len(self._rows), os.urandom) <= rate)
         rows = [self._rows[each] for each in people.tolist()]
         shown = [row for each in rows for row in each]
         # The run keeps the numbers of its first loss, so these must not depend on how many rows were drawn.
-        size = max(_FEWEST_SHOWN, round(rate * self._count) if is_first else len(shown))
+        usual = max(_FEWEST_SHOWN, round(rate * self._count))
+        if not is_plain and self._progress.used < 2:  # nor on any one person; see `ClippedSum._may_hold_rows`
+            half = self._list_half(0 if is_first else 1)
+            return Draw(people, rows, [secrets.choice(half) for _ in range(usual)], self._progress.copies)
+        size = usual if is_first else max(_FEWEST_SHOWN, len(shown))
         shown = shown[:size] + [secrets.randbelow(self._count) for _ in range(size - len(shown))]
-        return Draw(people, rows, shown, self._get_copies())
+        return Draw(people, rows, shown, self._progress.copies)
+
+    def _make_collator(self, loader: DataLoader[Any]) -> Collator:
+        if self._collator is None:
+            sentinel = SentinelRows([loader.dataset[each] for each in self._rows[0]], {})
+            self._collator = Collator(loader, sentinel)
+            sentinel.first.update({copies: self._collator.collate_sentinel(copies) for copies in (1, 2)})
+        elif not self._collator.serves(loader):
+            self._collator = Collator(loader, self._collator.sentinel)
+        return self._collator
 
     def draw(self, loader: DataLoader[Any], rate: float) -> Iterator[Batch]:
         """Yield batches without end."""
-        is_first = self._sentinel is None
-        self._sentinel = self._sentinel or SentinelRows([loader.dataset[each] for each in self._rows[0]], {})
-        collator = Collator(loader, self._sentinel)
-        if is_first:
-            self._sentinel.first.update({copies: collator.collate_sentinel(copies) for copies in (1, 2)})
+        collator = self._make_collator(loader)
+        is_plain = collator.is_plain
         draws: list[Draw] = []  # a loader's processes load ahead
 
         def list_draws() -> Iterator[Draw]:
-            draws.append(self._draw(rate, is_first))
+            draws.append(self._draw(rate, not self._progress.used, is_plain))
             while True:
                 yield draws[-1]
-                draws.append(self._draw(rate, is_first=False))
+                draws.append(self._draw(rate, False, is_plain))
 
         names = ("num_workers", "timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor")
         options = {name: getattr(loader, name) for name in names}

@@ -71,7 +71,7 @@ class PrivateTraining:
         self._people = list_people(privacy, party.own.rows)
         self._sum = ClippedSum(trained, self._settings.max_grad_norm, privacy._changing_loss, stack)
         self._sum.on_batch = self._note_batch
-        self._sampler = Sampler(self._people, lambda: self._sum.copies)
+        self._sampler = Sampler(self._people, self._sum)
         self._shared: NoisyGradients | None = None
         self._length: _Length | None = None
         self._models: list[str] = []  # the digest for each batch of the step

@@ -9,8 +9,6 @@ from __future__ import annotations
 import gc
 import sys
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from numbers import Number
 from types import CellType, FunctionType, MethodType, SimpleNamespace
@@ -53,56 +51,6 @@ def _list_holders(module: nn.Module) -> list[Any]:
     """Return the script's objects that a module reaches, also through the functions of its classes and hooks."""
     methods = [getattr(type(each), "forward", None) for each in module.modules()]  # TorchScript hides it
     return list_reachable([module, *dict.fromkeys(methods)], _MOST_OBJECTS, _is_of_script)
-
-
-def _read_contents(holder: Any) -> Any:
-    if isinstance(holder, CellType):
-        return gc.get_referents(holder)
-    return list(holder) if isinstance(holder, list) else dict(holder)
-
-
-def _write_contents(holder: Any, contents: Any) -> None:
-    if isinstance(holder, CellType):
-        holder.cell_contents = contents[0] if contents else None
-    elif isinstance(holder, list):
-        holder[:] = contents
-    else:
-        for key in holder.keys() - contents.keys():
-            del holder[key]
-        holder.update(contents)
-
-
-def _list_objects(contents: Any) -> list[int]:
-    return list(map(id, contents.values() if isinstance(contents, dict) else contents))
-
-
-class Variables:
-    """The contents of the script's dictionaries, lists, objects and closures that a module reaches, around its call."""
-
-    def __init__(self, module: nn.Module) -> None:
-        holders = _list_holders(module)
-        own = {id(part) for each in module.modules() for part in (each, vars(each), *vars(each).values())}
-        found = [each for each in holders if type(each) in (dict, list, CellType)]
-        found += [vars(each) for each in holders if hasattr(each, "__dict__") and not callable(each)]
-        self._before = [(each, _read_contents(each)) for each in found if id(each) not in own]
-
-    def keep_changed(self) -> None:
-        """Forget those that are still as they were."""
-        pairs = self._before
-        self._before = [(each, old) for each, old in pairs if _list_objects(_read_contents(each)) != _list_objects(old)]
-
-    @contextmanager
-    def restore(self) -> Iterator[None]:
-        """Give them their earlier contents within this context, and then forget these."""
-        before, self._before = self._before, []
-        present = [(each, _read_contents(each)) for each, _ in before]
-        try:
-            for each, contents in before:
-                _write_contents(each, contents)
-            yield
-        finally:
-            for each, contents in present:
-                _write_contents(each, contents)
 
 
 class ModuleState:

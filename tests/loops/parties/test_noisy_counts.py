@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from types import SimpleNamespace
 
@@ -127,18 +128,24 @@ def test_a_metric_without_bounds_stays_at_its_party():
     values = {"loss": 0.25, "errors": [1.0, 3.0], "c_index": quorate.CIndex([1, 2], [1, 1], [2, 1])}
     alone = call(values, samples=2)
     assert alone.own is None
-    assert alone.result == {"loss": 0.25, "errors": 2.0, "c_index": 1.0}
+    assert json.dumps(alone.result) == '{"c_index": NaN, "errors": NaN, "loss": NaN}'
+    assert f"{alone.result['loss']:.3f}" == "nan"
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD([torch.zeros(1)]))
+    for decide in (plateau.step, lambda loss: min(1.0, loss), lambda loss: loss < 1):
+        with pytest.raises(QuorateError, match="could not pool"):
+            decide(alone.result["loss"])
     assert all(f"`{name}` stays at this party" in alone.warned for name in values)
 
     mixed = call(values | {"auc": quorate.Auc([0, 1], [0.1, 0.9])}, samples=2)
     assert ([each.name for each in mixed.own.noisy.forms], mixed.own.values, mixed.own.goal) == (["auc"], {}, None)
-    assert mixed.result == pytest.approx(alone.result | {"auc": math.nan}, nan_ok=True)
+    assert all(map(math.isnan, mixed.result.values()))
 
 
 def test_a_guarantee_for_people_needs_those_of_the_held_out_rows():
     values = {"accuracy": torch.tensor([True, False])}
     alone = call(values, make_noise(has_people=True), samples=2)
-    assert (alone.own, alone.result) == (None, {"accuracy": 0.5})
+    assert alone.own is None
+    assert math.isnan(alone.result["accuracy"])
     assert "people=" in alone.warned
     with pytest.raises(QuorateError, match="`people` has 1 values"):
         call(values, make_noise(has_people=True), samples=2, people=["ann"])

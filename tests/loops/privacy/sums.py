@@ -17,7 +17,7 @@ def take_sums(model, compute_loss, rows, collate=None, people=None, steps=1, max
     trained = [each for each in model.parameters() if each.requires_grad]
     with ExitStack() as stack:
         clipped = ClippedSum(trained, max_norm, may_change, stack)
-        sampler = Sampler(people or range(len(rows)), lambda: clipped.copies)
+        sampler = Sampler(people or range(len(rows)), clipped)
         batches = sampler.draw(DataLoader(rows, len(rows), collate_fn=collate, **loading), 1.0)
         for step in range(steps):
             batch = next(batches)

@@ -42,12 +42,22 @@ def couple(kind, state, x, y):
         return x * (-1) ** len(x)
     if kind == "first":
         return x - 50 * state.setdefault("first", float(x.detach().mean()))
+    if kind == "rare state":  # which shows in no row of another class
+        previous = state.get("rare", 0)
+        state["rare"] = float(x.detach().mean()) if (y == RARE).any() else previous
+        return x - 50 * previous * (y == 1).view(-1, *[1] * (x.dim() - 1))
     previous = state.get("last", 0)
     state["last"] = x.detach().mean() if kind == "last tensor" else float(x.detach().mean())
     return x - 50 * previous
 
 
 COUPLINGS = ("centre", "roll", "rare", "rare branch", "item", "numpy", "size", "first", "last tensor", "last number")
+COUPLINGS += ("rare state",)
+OF_LISTS = {
+    "largest": lambda x, labels: x * (-1) ** (max(labels) == RARE),
+    "branch": lambda x, labels: -x if RARE in labels else x,
+    "longest": lambda x, labels: x * (1, 1, 1, -1, 5)[x.shape[1]],
+}
 PLACES = ("collate", "loop", "model", "global", "loss")
 PAIRWISE = {
     "Cox": lambda z, y: ((z[:, 0].logcumsumexp(0) - z[:, 0]) * (y == RARE)).mean(),
@@ -75,8 +85,8 @@ class Case:
         self.seed = seed
         self.body = draws.choice(BODIES)
         self.loss = draws.choice(LOSSES)
-        self.place = draws.choice([None, None, "pairwise", "padding", *PLACES])
-        self.kind = draws.choice(list(PAIRWISE) if self.place == "pairwise" else COUPLINGS)
+        self.place = draws.choice([None, None, "pairwise", "padding", "list", *PLACES])
+        self.kind = draws.choice(list({"pairwise": PAIRWISE, "list": OF_LISTS}.get(self.place, COUPLINGS)))
         self.first = draws.randrange(STEPS)  # the step from which on the rows are coupled
         self.sorts = draws.random() < 0.3
         is_ragged = self.place == "padding" or draws.random() < 0.5
@@ -114,11 +124,14 @@ class Case:
             rows = sorted(rows, key=lambda row: -len(row[0])) if case.sorts else rows
             x = pad_sequence([row[0] for row in rows], batch_first=True)
             y = torch.tensor([row[1] for row in rows])
-            return mix("collate", x, y), (x != 0).any(2), y
+            has_list = case.place == "list" and case.kind != "longest"
+            return mix("collate", x, y), (x != 0).any(2), y, *[y.tolist()] * has_list
 
         def compute_loss(model, batch, step):
             state["step"] = step
-            x, mask, y = batch
+            x, mask, y, *_ = batch
+            if case.place == "list" and step >= case.first:
+                x = OF_LISTS[case.kind](x, batch[-1])
             outputs = mix("loss", model(mix("loop", x, y), mask, y), y)
             if case.place == "pairwise" and step >= case.first:
                 return case.loss(outputs, y) + PAIRWISE[case.kind](outputs, y)

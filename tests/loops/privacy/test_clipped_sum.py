@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 from functools import partial
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ from torch.utils.data import default_collate
 
 import quorate
 from quorate.core.errors import QuorateError
+from quorate.loops.privacy.gradients.clipped_sum import ClippedSum
 from tests.loops.privacy.sums import clip_by_loop, take_sum, take_sums
 
 ROWS = 6
@@ -315,6 +317,102 @@ def test_class_weights_apply_after_the_clipping(name, max_norm):
     expected = sum(weights[row[1]] * clip_by_loop(model, plain, [row], max_norm=max_norm) for row in rows)
     assert scale == pytest.approx(float(weights.max()))
     assert_close(found * scale, expected)
+
+
+SMALL = WEIGHTS / WEIGHTS.max()
+OWN_PRODUCTS = {
+    "terms": lambda z, y, w: (functional.cross_entropy(z, y, reduction="none") * w[y]).mean(),
+    "module": lambda z, y, w: (w.gather(0, y) * nn.CrossEntropyLoss(reduction="none")(z, y)).sum() / len(y),
+    "by hand": lambda z, y, w: -(z.log_softmax(1)[torch.arange(len(y)), y] * w[y]).mean(),
+    "binary": lambda z, y, w: functional.binary_cross_entropy_with_logits(z[:, 0], (y == 2).float(), w[y]),
+}
+
+
+@pytest.mark.parametrize("name", OWN_PRODUCTS)
+@pytest.mark.parametrize("kind", ["in place", "LSTM"])
+def test_weights_that_the_script_multiplies_in_apply_after_the_clipping_or_are_refused(name, kind):
+    rows = make_rows()
+    model = MODELS[kind]()
+
+    def weigh(weights):
+        return on_batch(lambda m, x, y: OWN_PRODUCTS[name](m(x), y, weights))
+
+    expected = sum(SMALL[row[1]] * clip_by_loop(model, weigh(torch.ones(3)), [row], max_norm=0.1) for row in rows)
+    assert_close(take_sum(model, weigh(SMALL), rows, max_norm=0.1), expected)
+    with pytest.raises(QuorateError, match="weights above 1"):
+        take_sum(model, weigh(WEIGHTS), rows)
+
+
+def test_a_division_by_own_weights_is_refused_but_not_one_by_a_mask():
+    def weigh(weights):
+        def loss(m, x, y):
+            terms = functional.cross_entropy(m(x), y, reduction="none") * weights[y]
+            return terms.sum() / weights[y].sum().clamp(min=0.01)
+
+        return on_batch(loss)
+
+    rows = make_rows()
+    model = nn.Linear(4, 3)
+    masked = weigh(torch.tensor([0.0, 1.0, 1.0]))
+    assert_close(take_sum(model, masked, rows), clip_by_loop(model, masked, rows))
+    with pytest.raises(QuorateError, match="sum of their weights"):
+        take_sum(model, weigh(SMALL), rows)
+
+
+def test_no_number_from_a_list_reaches_a_sum_unless_other_people_give_it_too():
+    rows = [(x, y, f"text{number}") for number, (x, y) in enumerate(make_rows())]
+    model = nn.Linear(4, 3)
+    first, second = (total for total, _ in take_sums(model, classify, rows, steps=2))
+    assert not first.any()
+    assert_close(second, clip_by_loop(model, classify, rows))
+    sums = take_sums(model, on_batch(lambda m, x, y, texts: m(x * int(max(texts)[-1])).mean()), rows, steps=2)
+    assert not next(sums)[0].any()
+    with pytest.raises(QuorateError, match="differs from that of the first step"):
+        next(sums)
+
+
+LAST = {}
+SEEN = np.zeros(3)
+
+
+class Memory:
+    last = 0.0
+
+
+def swap_entry(new):
+    old, LAST["x"] = LAST.get("x", 0.0), new
+    return old
+
+
+def swap_attribute(new):
+    old, Memory.last = Memory.last, new
+    return old
+
+
+def swap_element(new):
+    old, SEEN[1] = float(SEEN[1]), new
+    return old
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("swap", [swap_entry, swap_attribute, swap_element])
+@pytest.mark.parametrize("place", ["model", "collate"])
+def test_a_global_state_that_only_some_rows_use_carries_nothing_between_them(swap, place):
+    def shift(x, y):
+        # The first person, whom the sentinel repeats, has the class 0.
+        return x + swap(float(x.numpy().sum())) if ((y > 0).all() and len(y) == 1) or len(y) == ROWS else x
+
+    def collate(rows):
+        x, y = default_collate(rows)
+        return shift(x, y), y
+
+    rows = make_rows()
+    swap(0.0)
+    model = Model(lambda m, x, y: m.layer(shift(x, y) if place == "model" else x), layer=nn.Linear(4, 3))
+    loss = on_batch(lambda m, x, y: functional.cross_entropy(m(x, y), y))
+    expected = clip_by_loop(model.layer, classify, rows)
+    with mock.patch.object(ClippedSum, "_compare"):  # which may refuse this, too, but the bound must not need it
+        assert_close(take_sum(model, loss, rows, collate if place == "collate" else None), expected)
 
 
 def twice(m, x, y, step):

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from quorate.core.torch_internals import TENSOR_TABLES, count_writes
 from quorate.loops.privacy.gradients.trees import are_same, list_ends
-from quorate.loops.script.module_state import Variables
+from quorate.loops.script.outer_state import OuterState
 
 _BUFFERS = TENSOR_TABLES[1]
 _OF_TORCH = frozenset(vars(nn.Module())) - {_BUFFERS, "training"}
@@ -46,8 +46,10 @@ class Attributes:
 
     def __init__(self, module: nn.Module) -> None:
         self._data = {each: self._copy_data(_read(each), {}) for each in module.modules()}
-        self.variables = Variables(module)
         tensors = [tensor for each in self._data for _, tensor in list_tensors(each)]
+        own = [part for each in self._data for part in (vars(each), *vars(each).values()) if type(part) in _CONTAINERS]
+        self.variables = OuterState([module], set(map(id, own + tensors)))
+        """All else of the script that their code can reach."""
         kept = [each for each in tensors if not each.is_inference()]
         self._copies = {id(each): (each, count_writes(each), each.detach().clone()) for each in kept}
 
@@ -100,7 +102,8 @@ class Attributes:
 
     @contextmanager
     def restore(self) -> Iterator[None]:
-        """Give the modules the earlier attributes within this context."""
+        """Give the modules the earlier attributes within this context, which must lie within `keep_states`."""
+        self.variables.reset()
         written = {key: old.clone() for key, (each, count, old) in self._copies.items() if count_writes(each) != count}
         with self.keep() as present:
             for module, data in self._data.items():

@@ -1,8 +1,8 @@
 """Refuses a loss whose meaning would change if each person is computed alone, from the modules' first attributes.
 
 The comparison of parts keeps a run from training another model than the script describes: for one row, a Cox or a
-contrastive loss has no gradient at all. The bound on a person's share of the sum does not rest on it. The sentinel also
-finds a state that lies outside the modules, as in a global variable.
+contrastive loss has no gradient at all. The sentinel does the same for a state, which each person finds as it was at
+first. The bound on a person's share of the sum rests on neither, unless a state lies in a library or in a file.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class Sentinel:
         self._weights = [each.detach().clone() for each in trained]
         self.largest = 1.0
         """The largest class weight of the loss."""
-        with trace.restore_attributes(), trace.restore_variables():
+        with trace.restore_attributes():
             self._first = self._measure(batch)
 
     def _measure(self, batch: Leaves) -> dict[int, Tensor]:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import AnyBatchNorm, leave_function_mode
-from quorate.loops.privacy.batches import LOADER, Batch, Collator, draw_secretly
+from quorate.loops.privacy.batches import LOADER, Batch, Collator, draw_secretly, keep_variables
 from quorate.loops.privacy.gradients.attributes import Attributes
 from quorate.loops.privacy.gradients.checks import CHANGING, Sentinel, compare_with_parts, require_mean
 from quorate.loops.privacy.gradients.clipping import Clipper
@@ -92,6 +92,8 @@ class ClippedSum:
         """Gets the number of each batch, counted from 1, whose loss has come."""
         self.copies = 1
         """How often a person's only row is in their batch."""
+        self.used = 0
+        """The batches whose loss has come, in all steps."""
         stack.callback(self._drop_batches)
         self._mode = stack.enter_context(_Watch(self._call))
         stack.enter_context(enclose_calls(self._call_module))
@@ -191,8 +193,15 @@ class ClippedSum:
         self.on_batch(recorded.batch)
         with pass_calls(), draw_secretly(self._trained[0].device):
             try:
-                self._follow_trace(recorded, batch)
-                self._add_batch(batch, float(loss.detach()) / recorded.factor, recorded.factor)
+                variables = [each.variables for each in self._attributes.values()]
+                with keep_variables(variables):
+                    self._follow_trace(recorded, batch)
+                    if batch.draw.copies != self.copies:
+                        batch = batch.collator.load(batch.draw._replace(copies=self.copies))
+                    self._add_batch(batch, recorded, float(loss.detach()) / recorded.factor)
+                if self._sentinel is not None and not self._may_change:
+                    with keep_variables(variables):
+                        self._sentinel.require_same(batch.sentinel)
             except QuorateError:
                 raise
             except Exception as error:
@@ -201,6 +210,7 @@ class ClippedSum:
                     f" {' '.join(getattr(error, '__notes__', ()))}: {type(error).__name__}: {error}",
                     "write the loss so that it works for a batch of any size, with one term for each row",
                 ) from error
+        self.used += 1
         self._is_own_pass = True
         try:
             trained = [each for each in self._trained if each.requires_grad]
@@ -272,30 +282,37 @@ class ClippedSum:
         self._kind = compare_with_parts(self._trace, self._trained, loads) or self._kind
         require_mean(self._kind, factor)
 
-    def _add_batch(self, batch: Batch, loss: float, factor: float) -> None:
+    def _may_hold_rows(self, batch: Batch, recorded: Recorded) -> bool:
+        """Return whether the trace may have a number or a branch that one person of the first batch has decided.
+
+        The second batch has other people, and is refused unless it gives the same trace. No person is in both.
+        """
+        if self.used or self._may_change or batch.collator.is_plain:
+            return False
+        return recorded.has_python_values or recorded.has_read_sizes
+
+    def _add_batch(self, batch: Batch, recorded: Recorded, loss: float) -> None:
         assert self._clipper is not None
-        assert self._sentinel is not None
         if self.most_batches is not None and self.batches >= self.most_batches:
             return
-        if batch.draw.copies != self.copies:
-            batch = batch.collator.load(batch.draw._replace(copies=self.copies))
         if not self._counted:
             self._totals = [
                 widen(torch.zeros_like(each, memory_format=torch.contiguous_format)) for each in self._trained
             ]
+        if self._may_hold_rows(batch, recorded):
+            self._counted.append([])
+            return
         earlier = np.concatenate([[], *self._counted])
         losses = []
         for group in batch.groups:
             counts = torch.from_numpy(~np.isin(group.people, earlier))  # a person counts once in a step
             losses.append(self._clipper.add(self._totals, group, counts))
         self._counted.append(batch.draw.people)
-        if not self._may_change:
-            self._sentinel.require_same(batch.sentinel)
         if losses and batch.shows_drawn and not self._explains(torch.cat(losses), loss):
             people = batch.draw.rows
             parts = ceil(len(people) / _COMPARED)
             for first in range(parts):  # so that none has only one person
-                self._compare(batch.collator, people[first::parts], factor)
+                self._compare(batch.collator, people[first::parts], recorded.factor)
             self._is_plain_mean = False  # it has weights or dropout
 
     def _explains(self, losses: Tensor, loss: float) -> bool:

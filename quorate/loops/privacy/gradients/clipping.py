@@ -18,6 +18,13 @@ from quorate.loops.privacy.gradients.trees import Path
 
 _HOST_ENTRIES = 1 << 23  # of the people at a time; more would leave a CPU's cache
 _DEVICE_ENTRIES = 1 << 27
+_ROUNDING = 1.01  # of a weight in 16 bits
+_OWN_WEIGHTS = (
+    "the loss multiplies the rows' terms by weights above 1, or divides by the sum of their weights. Clipping would"
+    " cancel these weights, and the noise can't follow the largest one, which only the rows would tell",
+    "pass class weights as `weight=` of the cross-entropy, or as `pos_weight=`; divide any other weights by the largest"
+    " possible one, and take `(terms * weights).mean()`",
+)
 
 
 def compute_gradient(loss: Tensor, trained: Sequence[Tensor]) -> dict[int, Tensor]:
@@ -110,6 +117,8 @@ class Clipper:
     def _add(self, totals: Sequence[Tensor], computed: Computed, counts: Tensor) -> None:
         if not computed.gradients:
             return
+        if (computed.weights > self.largest * _ROUNDING).any():
+            raise QuorateError(*_OWN_WEIGHTS)
         device = totals[0].device
         with torch.autocast(device.type, enabled=False):
             norms = torch.stack([each.compute_squares().to(device) for each in computed.gradients.values()])

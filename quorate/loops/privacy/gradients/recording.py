@@ -20,6 +20,7 @@ from torch.utils.checkpoint import checkpoint
 from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import get_storage_id
 from quorate.loops.privacy.gradients.attributes import Attributes, list_tensors
+from quorate.loops.privacy.gradients.class_weights import PRODUCTS
 from quorate.loops.privacy.gradients.numbers import Followed, follow, to_plain
 from quorate.loops.privacy.gradients.trace import BATCH, NO_VALUE, Call, Source, is_source
 from quorate.loops.privacy.gradients.trees import count_each_writes, replace, walk
@@ -32,7 +33,6 @@ _NO_READS = frozenset(
     ["__get__", "__hash__", "__repr__", "__format__", "__len__", "data_ptr", "is_contiguous", "stride"]
 )
 _CONSTRUCTORS = frozenset([torch.tensor, torch.as_tensor, torch.asarray, Tensor.new_tensor])
-_PRODUCTS = frozenset([torch.mul, Tensor.mul, Tensor.mul_, Tensor.__mul__, Tensor.__rmul__, Tensor.__imul__])
 _OPEN: ContextVar[Recording | None] = ContextVar("recording", default=None)
 _IN_MODULE = "do that within a module's `forward`, and return the result from there"
 
@@ -83,12 +83,16 @@ class Recorded(NamedTuple):
     Args:
         batch: The number of its batch.
         factor: The constant by which the script has multiplied it at the end, as for an accumulation.
+        has_python_values: Whether the batch has anything but tensors.
+        has_read_sizes: Whether the loop has got the size of a tensor that depends on the batch.
     """
 
     calls: list[Call]
     loss: Source
     batch: int
     factor: float
+    has_python_values: bool
+    has_read_sizes: bool
 
 
 class _Inputs:
@@ -125,6 +129,7 @@ class Recording:
         self._modules: dict[nn.Module, int] = {}  # the last call of each
         self._holders: set[nn.Module] = set()  # that had a value of the batch before their call
         self._has_python_values = False
+        self._has_read_sizes = False
         self._stack = ExitStack()
         self.is_active = False
         """Whether the script's own code is running, and not that of a module or of Quorate."""
@@ -293,6 +298,7 @@ class Recording:
     def _follow_sizes(self, function: Any, arguments: Any, inputs: _Inputs, sizes: Any) -> Any:
         if not inputs.batches:
             return sizes
+        self._has_read_sizes = True
         number = self._add(function, arguments, inputs)
         if isinstance(sizes, int):
             return self._follow(sizes, number)
@@ -350,8 +356,6 @@ class Recording:
             run = partial(checkpoint, run, use_reentrant=False)
         result = self.record(module, positional, named, run)
         with self.pause():
-            if is_new:
-                self.attributes[module].variables.keep_changed()
             if count_each_writes(parameters) != before:
                 raise QuorateError(
                     f"the forward pass of `{type(module).__name__}` changes parameters, as an embedding with `max_norm`"
@@ -395,7 +399,7 @@ class Recording:
             if entry.problem is not None:
                 raise entry.problem
             calls.append(entry.call._replace(arguments=replace(entry.call.arguments, renumber, is_source)))
-        return Recorded(calls, renumber(root), batch, factor)
+        return Recorded(calls, renumber(root), batch, factor, self._has_python_values, self._has_read_sizes)
 
     def _remove_factors(self, loss: Source) -> tuple[Source, float]:
         """Return a loss without the positive constants by which it was multiplied last, and their product."""
@@ -404,7 +408,7 @@ class Recording:
             entry = self._entries[loss.call]
             function = entry.call.function
             operands, named = entry.call.arguments
-            if not (function in _PRODUCTS or function in DIVISIONS) or len(operands) != 2 or named:
+            if not (function in PRODUCTS or function in DIVISIONS) or len(operands) != 2 or named:
                 return loss, factor
             inner, constant = operands
             is_plain = is_source(inner) and inner.call != BATCH and max(entry.needs) == inner.call

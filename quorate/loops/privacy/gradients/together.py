@@ -95,6 +95,10 @@ class _PeopleMode(ClassWeights):
                 self.kept.setdefault(internals.get_storage_id(whole), whole)
         return result
 
+    def has_gradient(self, tensor: Tensor) -> bool:
+        """See `ClassWeights`."""
+        return internals.unwrap_batched(tensor, self.level)[0].requires_grad
+
     def _substitute(self, value: Any) -> Any:
         if type(value) in (tuple, list):
             return type(value)(map(self._substitute, value))

@@ -110,14 +110,6 @@ class Trace:
             yield
 
     @contextmanager
-    def restore_variables(self) -> Iterator[None]:
-        """Do the same for the script's other objects that the modules can reach, once."""
-        with ExitStack() as stack:
-            for each in reversed(list(self.attributes.values())):
-                stack.enter_context(each.variables.restore())
-            yield
-
-    @contextmanager
     def keep_attributes(self) -> Iterator[None]:
         """Undo at the end of this context what runs have stored in the modules."""
         with ExitStack() as stack:
