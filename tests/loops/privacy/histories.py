@@ -15,8 +15,9 @@ from types import SimpleNamespace
 import torch
 from torch import nn
 
+import quorate
 from quorate.core.errors import DataError
-from quorate.loops.federation.parties import meetings
+from quorate.loops.federation.parties import meetings, noisy_validations
 from quorate.loops.federation.server.witness import Witness
 from quorate.loops.federation.wire import RunClaim
 from quorate.loops.privacy import noisy_gradients
@@ -43,6 +44,7 @@ class History:
         self.random = random.Random(seed)
         self.parties = self.random.choice([3, 3, 4])
         self.epochs = self.random.choice([1, 2, 3])
+        self.validates = seed % 3 == 2
         self.steps_of_epoch = {1: 10, 2: 3, 3: 2}[self.epochs]
         self.batch = -(-self.parties * ROWS // self.steps_of_epoch)
         self.sent = {party: Counter() for party in range(self.parties + 1)}
@@ -59,6 +61,7 @@ class History:
             return draw_noise(entries, deviation)
 
         monkeypatch.setattr(noisy_gradients, "draw_noise", note_deviation)
+        monkeypatch.setattr(noisy_validations, "draw_noise", note_deviation)
         monkeypatch.setattr(os, "fsync", lambda descriptor: None)
         monkeypatch.setattr(meetings, "_RETURN_SECONDS", 3.0)
 
@@ -102,18 +105,25 @@ class History:
             privacy={"epsilon": self.epsilon},
             timeout=10,
             after_step=self._note_sum,
+            after_epoch=self._validate,
         )
         machine.bundle = self.bundles[party]
         machine.claim = RunClaim(name=f"run{self.epsilon}", folder="1")
         machine.tamper = partial(self._note_packet, machine)
         self.live[party] = machine
 
+    def _validate(self, run):
+        if self.validates:
+            quorate.pool_metrics(error=torch.arange(ROWS) % 2 == 0, samples=ROWS)
+
     def _note_packet(self, machine, packet):
         term = packet.header
-        if isinstance(term, Term) and term.noise is not None and packet.tensors:
+        if isinstance(term, Term) and term.noise is not None and (packet.tensors or term.numbers):
             multiplier = self._deviations.pop(machine) * sqrt(term.noise.fewest - 1)  # one party may collude
-            self.sent[machine.number][round(multiplier, 6), self.batch / (self.parties * ROWS)] += 1
-            self.paid[machine.number] += 1
+            is_step = term.topic != "tally"
+            rate = self.batch / (self.parties * ROWS) if is_step else 1.0
+            self.sent[machine.number][round(multiplier, 6), rate] += 1
+            self.paid[machine.number] += is_step
         return packet
 
     def _note_sum(self, run):
