@@ -4,7 +4,8 @@ Reading: A step loads a Poisson sample, computes the clipped sum, adds noise, an
 has a process of its own with one thread, and they take turns. The time is the median of the steps after the first. The
 memory is the process's peak, as a whole and above what it had before. Opacus takes its noise from PyTorch's generator,
 and Quorate from a cryptographic one. Opacus has two modes: "hooks" keeps each row's gradient, and ghost clipping makes
-a second backward pass.
+a second backward pass. "The least" is a plain step without clipping or noise, after a forward pass without gradients.
+No design that gives the script its own outputs, and then computes each person alone, can be faster.
 
 The MLP has the layers 784, 256, 256 and 10. The CNN is that of Opacus's example for MNIST. The transformer is a
 `LlamaForSequenceClassification` with 2 layers of width 128, texts of 32 tokens, and LoRA of rank 8 on two projections.
@@ -19,6 +20,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -34,7 +36,7 @@ from quorate.loops.privacy.gradients.clipped_sum import ClippedSum
 from quorate.loops.privacy.noise import draw_noise
 
 _ROWS = 10_240
-_TOOLS = ("quorate", "hooks", "ghost")
+_TOOLS = ("quorate", "hooks", "ghost", "least")
 _GOAL = 1.2
 
 
@@ -108,6 +110,17 @@ def step_with_opacus(mode: str, model: nn.Module, optimizer: Any, loader: DataLo
             yield
 
 
+def step_plainly(model: nn.Module, optimizer: Any, loader: DataLoader[Any]) -> Iterator[None]:
+    while True:
+        for x, y in loader:
+            with torch.no_grad():
+                model(x)
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(x), y).backward()
+            optimizer.step()
+            yield
+
+
 def serve(tool: str, make: Callable[[], Any], size: int, connection: Any) -> None:
     """Make a step for each request, and answer with its seconds, the peak's bytes, and those before the first step."""
     torch.manual_seed(0)
@@ -115,7 +128,7 @@ def serve(tool: str, make: Callable[[], Any], size: int, connection: Any) -> Non
     loader = DataLoader(TensorDataset(x, torch.randint(10, (_ROWS,))), size)
     optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], 0.01)
     arguments = (model.train(), optimizer, loader)
-    steps = step_with_quorate(*arguments) if tool == "quorate" else step_with_opacus(tool, *arguments)
+    steps = {"quorate": step_with_quorate, "least": step_plainly}.get(tool, partial(step_with_opacus, tool))(*arguments)
     before = psutil.Process().memory_info().rss
     while connection.recv():
         began = time.process_time()
@@ -131,7 +144,7 @@ def compare(name: str, size: int, seconds: float) -> None:
         connections[tool], other = context.Pipe()
         context.Process(target=serve, args=(tool, _MODELS[name], size, other), daemon=True).start()
     found: dict[str, list[tuple[float, int, int]]] = {tool: [] for tool in _TOOLS}
-    while len(found["quorate"]) < 3 or sum(each for steps in found.values() for each, *_ in steps[1:]) < seconds:
+    while len(found["quorate"]) < 4 or sum(each for steps in found.values() for each, *_ in steps[1:]) < seconds:
         for tool, connection in connections.items():
             connection.send(True)
             found[tool].append(connection.recv())
@@ -141,13 +154,16 @@ def compare(name: str, size: int, seconds: float) -> None:
     peaks = {tool: steps[-1][1] for tool, steps in found.items()}
     rises = {tool: steps[-1][1] - steps[-1][2] for tool, steps in found.items()}
     row = f"{name}, {size:,} rows"
+    fastest = min(times["hooks"], times["ghost"])
     ratios = {
-        "time, over Opacus's faster mode": (times["quorate"] / min(times["hooks"], times["ghost"]), times),
+        "time, over Opacus's faster mode": (times["quorate"] / fastest, times),
         "peak memory, over ghost clipping": (peaks["quorate"] / peaks["ghost"], peaks),
         "its rise, over ghost clipping": (rises["quorate"] / rises["ghost"], rises),
     }
     for column, (ratio, values) in ratios.items():
         figure(f"{row}: {column}", ratio, _GOAL, at_least=False, table="a step", row=row, column=column, **values)
+    column = "the least time, over Opacus's"
+    figure(f"{row}: {column}", times["least"] / fastest, None, table="a step", row=row, column=column)
 
 
 def main() -> None:

@@ -62,6 +62,13 @@ def change_output_in_place(m, x):
     return m.head(hidden.flatten(1))
 
 
+def attend(m, x):
+    query = m.layer(x[..., None]).unflatten(2, (2, 3)).transpose(1, 2)
+    key = query[:, :1].flip(2)
+    own = functional.scaled_dot_product_attention(query, key, key, (x >= x[:, :1])[:, None, None], enable_gqa=True)
+    return (own + functional.scaled_dot_product_attention(query, query, value=query, attn_mask=m.bias)).sum((1, 2))
+
+
 def to_codes(x):
     return (x * 3).long().abs().clamp(max=4)
 
@@ -104,6 +111,7 @@ MODELS = {
         lambda m, x: m.layer(x.view(-1, 2, 2).repeat(1, 1, 2)).mean(1),
         layer=nn.TransformerEncoderLayer(4, 2, 8, dropout=0.0, batch_first=True),
     ),
+    "masked attention": lambda: Model(attend, layer=nn.Linear(1, 6), bias=nn.Parameter(torch.randn(1, 1, 4, 4))),
     "branch": lambda: Model(
         lambda m, x: m.layer(x if (x > -1).all() else x * (x > -1) + x * (x <= -1)), layer=nn.Linear(4, 3)
     ),

@@ -27,6 +27,7 @@ from quorate.training.call_mode import find_tensors
 _READS = frozenset([Tensor.__bool__, Tensor.__int__, Tensor.__index__, Tensor.__float__, Tensor.item, Tensor.tolist])
 _CONVOLUTIONS = {functional.conv1d: 1, functional.conv2d: 2, functional.conv3d: 3}
 _OF_CONVOLUTION = ("input", "weight", "bias", "stride", "padding", "dilation", "groups")
+_OF_ATTENTION = ("query", "key", "value", "attn_mask", "dropout_p", "is_causal")
 _OF_EMBEDDING = ("input", "weight", "padding_idx", "max_norm", "norm_type", "scale_grad_by_freq", "sparse")
 
 
@@ -86,6 +87,8 @@ class _PeopleMode(ClassWeights):
                 result = self._run_embedding(dict(zip(_OF_EMBEDDING, args, strict=False)) | dict(named))
             elif function in _CONVOLUTIONS:
                 result = self._run_convolution(function, dict(zip(_OF_CONVOLUTION, args, strict=False)) | dict(named))
+        if function is functional.scaled_dot_product_attention:
+            result = self._run_attention(dict(zip(_OF_ATTENTION, args, strict=False)) | dict(named))
         if result is None:
             named = {name: self._substitute(each) for name, each in named.items()}
             result = super().call(function, self._substitute(args), named)
@@ -160,6 +163,17 @@ class _PeopleMode(ClassWeights):
             return [(number, Entries(flat, gradients, len(weight)))]
 
         return self._tap(functional.embedding(flat.flatten(), weight), (*indices.shape, weight.shape[1]), convert)
+
+    def _run_attention(self, options: dict[str, Any]) -> Tensor | None:
+        """Put the people on the batch's axis, along which attention mixes nothing; `vmap` would loop over them."""
+        rows = len(options["query"])
+        tensors = {name: each for name, each in options.items() if isinstance(each, Tensor)}
+        if any(each.dim() != 4 for each in tensors.values()):
+            return None
+        for name, each in tensors.items():
+            options[name] = self._unwrap(each).expand(-1, rows, -1, -1, -1).flatten(0, 1)
+        output = functional.scaled_dot_product_attention(**options)
+        return internals.wrap_batched(output.unflatten(0, (self._people, rows)), self.level)
 
     def _run_convolution(self, function: Callable[..., Tensor], options: dict[str, Any]) -> Tensor | None:
         dimensions = _CONVOLUTIONS[function]
