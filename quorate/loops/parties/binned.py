@@ -2,8 +2,8 @@
 
 Counts can be added under masks. A metric that ranks the rows needs bins with about equally many of them, at any scale
 of the scores. So a validation has *stages*: the first ones count the scores alone, and move the edges of the bins
-towards their quantiles. The last one counts what the metric needs. All arithmetic on edges has integers, so that all
-parties get the same ones.
+towards their quantiles, until no bin is crowded. The last one counts what the metric needs. All arithmetic on edges has
+integers, so that all parties get the same ones.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from quorate.programs.rounds.messages import Form, InvalidMessage, Mean
 BINS = 256
 MOST_WORDS = 220_000
 """The limit of a validation's counts, which must fit into the packets of the smallest model."""
-_SEARCHES = 4  # stages; with three, saturated probabilities share a bin with their neighbours
-_LEAST_KEY, _KEYS = -(1 << 31), 1 << 32
+_SEARCHES = 9  # stages at most; each one narrows a crowded bin by 8 of a key's 64 bits, and the last one follows
+_LEAST_KEY, _KEYS = -(1 << 63), 1 << 64
 UNIT = 1 << 20
 """The integer that stands for a probability of 1."""
 
 
 def to_keys(values: Tensor) -> Tensor:
-    """Return integers (n,) that have the order of some numbers (n,) in float32."""
-    bits = values.float().add(0.0).view(torch.int32).long()  # adding 0 removes the sign of a zero
-    return torch.where(bits < 0, _LEAST_KEY - bits, bits)
+    """Return integers (n,) that have the order of some numbers (n,)."""
+    bits = values.double().abs().view(torch.int64)
+    return torch.where(values < 0, -bits, bits)
 
 
 def _find_bins(keys: Tensor, edges: Tensor) -> Tensor:
@@ -219,6 +219,12 @@ class _Axis:
         self.edges = [_LEAST_KEY + number * _KEYS // BINS for number in range(1, BINS)]
         self._below: dict[int, int] = {}
 
+    def is_crowded(self, counts: Sequence[int]) -> bool:
+        """Return whether a bin that can be divided has several keys, and more than twice its share of them."""
+        most = max(1, 2 * sum(counts) // BINS)
+        bounds = pairwise([_LEAST_KEY, *self.edges, _LEAST_KEY + _KEYS])
+        return any(count > most and upper - lower > 1 for count, (lower, upper) in zip(counts, bounds, strict=True))
+
     def follow(self, counts: Sequence[int]) -> None:
         """Move the edges to the quantiles, as if the keys were evenly spread between all edges that have been tried."""
         total = sum(counts)
@@ -237,7 +243,8 @@ class _Axis:
             if wanted - total <= below[at]:  # the first edge in an interval parts its keys from all lower ones
                 share = Fraction(0)
             # Rounding gives a frequent value an edge on each side.
-            self.edges[number - 1] = keys[at] + round(share * (keys[at + 1] - keys[at]))
+            edge = keys[at] + round(share * (keys[at + 1] - keys[at]))
+            self.edges[number - 1] = min(edge, _LEAST_KEY + _KEYS - 1)
 
 
 class Binning:
@@ -277,9 +284,11 @@ class Binning:
         if self.is_last or total.min() < 0:
             raise InvalidMessage("counts that no parties can have")
         axes = [axis for each in self._axes for axis in each]
-        for axis, counts in zip(axes, total.split(BINS), strict=True):
-            axis.follow(counts.tolist())
-        self.stage += 1
+        is_crowded = False
+        for axis, counts in zip(axes, total.view(-1, BINS).tolist(), strict=True):
+            is_crowded |= axis.is_crowded(counts)
+            axis.follow(counts)
+        self.stage = self.stage + 1 if is_crowded else _SEARCHES
 
     def run(self, add_up: Callable[[Tensor], Tensor], rows: int, parties: int) -> dict[str, Mean]:
         """Make all stages with a function that returns the sum of all parties' counts, and return the metrics."""

@@ -16,6 +16,8 @@ SCALES = {
     "logits": lambda x: x,
     "an untrained model": lambda x: 0.5 - 1e-4 * (-x).exp(),
     "saturated probabilities": lambda x: (30 * x).sigmoid(),
+    "probabilities that only float64 tells apart": lambda x: (21 + x.double()).sigmoid(),
+    "neighbours in float64": lambda x: 1e15 + 30 * x.double(),
     "hazards": lambda x: (10 * x).exp(),
     "an outlier": lambda x: x.index_fill(0, torch.tensor(0), math.inf) * 1e-20,
     "few values": lambda x: x.round(),
