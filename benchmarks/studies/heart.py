@@ -161,15 +161,16 @@ def main() -> None:
     record("largest relative error of a printed odds ratio", np.abs(printed / np.exp(fit.params[1:]) - 1).max(), 0.05)
 
     validation = next(each for each in study.validations if each.design == "leave_one_site_out")
-    predicted, errors = np.empty(len(y)), []
+    predicted, errors, aucs = np.empty(len(y)), [], []
     for number, site in study.sites.items():
         own = (complete["site"] == site).to_numpy()
         predicted[own] = sm.Logit(y[~own], x[~own]).fit(disp=False).predict(x[own])
         if (auc := validation.by_site[number].measures.get("auc")) is not None:
-            errors.append(abs(auc.value - roc_auc_score(y[own], predicted[own])))
+            aucs.append(roc_auc_score(y[own], predicted[own]))
+            errors.append(abs(auc.value - aucs[-1]))
     pooled = validation.pooled.measures["auc"].value
     record("leave-one-site-out AUC", pooled)
-    record("error of the leave-one-site-out AUC", abs(pooled - roc_auc_score(y, predicted)), 0.002)
+    record("error of the leave-one-site-out AUC", abs(pooled - np.mean(aucs)), 0.002)
     record(f"largest error of {len(errors)} sites' own AUCs, some of them rounded", max(errors), 0.002)
 
 

@@ -72,7 +72,11 @@ def fit_heart_tables(folder: Path, heart: Path, family: str) -> tuple[pd.DataFra
     )
     formula, rows = f"{TARGETS[family]} ~ {' + '.join(PREDICTORS)}", rows.reset_index()
     models = {"logistic": smf.logit, "linear": smf.ols, "poisson": smf.poisson}
-    expected = models[family](formula, rows).fit(**({} if family == "linear" else {"disp": False}))
+    model = models[family](formula, rows)
+    options: dict[str, Any] = {} if family == "linear" else {"disp": False}
+    if family == "poisson":  # with HC1 errors
+        options |= {"cov_type": "cluster", "cov_kwds": {"groups": np.arange(len(model.endog))}}
+    expected = model.fit(**options)
     task = {"file": "*.data", "target": TARGETS[family], "predictors": list(PREDICTORS)}
     return *fit_at_four_sites(folder, task, family), expected
 

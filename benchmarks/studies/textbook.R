@@ -59,6 +59,8 @@ fit_model <- function(folder, asked) {
     covariance <- crossprod(residuals(fit, "dfbeta", collapse = rows$id))
   } else if ("id" %in% names(rows)) {
     covariance <- sandwich::vcovCL(fit, rows$id, type = "HC1")
+  } else if (asked$family == "poisson") {
+    covariance <- sandwich::vcovHC(fit, type = "HC1")
   }
   found <- list(coefficients = unname(cbind(coef(fit), sqrt(diag(covariance)))))
   for (label in names(asked$curves)) {

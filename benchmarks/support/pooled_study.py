@@ -29,8 +29,10 @@ def fit_pooled(rows: Any, family: str, formula: str) -> Any:
         return model.fit(start_params=start)
     if family == "linear":
         return smf.ols(formula, rows).fit()
-    distribution = sm.families.Poisson() if family == "poisson" else sm.families.Binomial()
-    return smf.glm(formula, rows, family=distribution).fit(tol=1e-12)
+    if family == "poisson":  # with HC1 errors, for which a GLM of statsmodels needs groups
+        model = smf.glm(formula, rows, family=sm.families.Poisson())
+        return model.fit(tol=1e-12, cov_type="cluster", cov_kwds={"groups": np.arange(len(model.endog))})
+    return smf.glm(formula, rows, family=sm.families.Binomial()).fit(tol=1e-12)
 
 
 def measure_errors(study: Study, rows: Any, formula: str) -> dict[str, float]:

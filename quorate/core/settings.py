@@ -328,7 +328,8 @@ class StudySettings(_Settings):
         unadjusted: Whether each predictor of a regression is also fitted alone.
         risk_at: The times at which Cox regression estimates absolute risks, which it then also predicts.
         true_rows: Whether sites with rules train on a table without replacing its rare and extreme values. Their
-            operators have to approve that.
+            operators have to approve that. None: they replace them, but refuse a numeric target, whose predictions
+            that would bias.
     """
 
     folds: int = Field(default=0, ge=0, le=20)

@@ -12,13 +12,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
 from quorate.core.cluster import Seconds
 from quorate.core.errors import RecipeError
+from quorate.core.registry import ADDED
 from quorate.core.settings import StudySettings
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Server
@@ -34,6 +35,7 @@ from quorate.statistics.disclosure.screening.plan_tests import build_scope
 from quorate.statistics.log_rank import describe_test
 from quorate.statistics.regression.fit import Fit, FittedModel, fit_regression
 from quorate.statistics.regression.plan import list_models, plan_regression, read_settings
+from quorate.statistics.regression.refits import add_robust_sums, needs_robust_errors
 from quorate.statistics.regression.validation import list_schemes, validate
 from quorate.statistics.regression.weights import _compute_shift, compute_parameters
 from quorate.statistics.results import Validation
@@ -111,6 +113,9 @@ async def regression(
     ties: Literal["efron", "breslow"] = "efron",
     max_rounds: int = 50,
     robust: bool | None = None,
+    small_sample_correction: Annotated[bool | None, ADDED] = None,
+    from_time_zero: Annotated[bool, ADDED] = False,
+    risk_from: Annotated[float | None, ADDED] = None,
     cohort: int | None = None,
     gathering: Seconds = 30.0,
     patience: Seconds = 600.0,
@@ -130,9 +135,14 @@ async def regression(
             With a penalty, there are no p-values, and the intervals are not confidence intervals.
         ties: How Cox regression handles equal times.
         max_rounds: The largest number of rounds of the fit.
-        robust: Whether standard errors are robust (sandwich estimator) although everybody has one row. None: only for
-            overdispersed counts within a plan. With `group` in [task], or if people have several rows, they are always
-            cluster-robust. Sites that lack this setting refuse it; see `docs/upgrading.md`.
+        robust: Whether standard errors are robust (sandwich estimator) although everybody has one row. None: only in
+            Poisson regression. With `group` in [task], or if people have several rows, they are always cluster-robust.
+        small_sample_correction: Whether robust standard errors are corrected for few groups, and have Student's
+            intervals. None: with fewer than 50 groups, or fewer than 10 for each term.
+        from_time_zero: Whether several rows of a group are all at risk from time 0 in a Cox regression without `entry`,
+            as two eyes or the patients of a clinic are.
+        risk_from: The time of `risk_at` in [study] from which the later risks count, for people who have had no event
+            until then; None: time 0. It is needed if a site's follow-up begins later than 0.
         cohort: The number of sites with which the study begins; None: all.
         gathering: The seconds for which it then waits for the others.
         patience: The seconds for which a site is waited for, before the run stops and can be resumed.
@@ -144,7 +154,9 @@ async def regression(
     assert training.task.records is not None
     schema, initial = training.task.records.schema, training.initial()
     settings: dict[str, Any] = {"family": family, "reference": reference, "site_effects": site_effects, "ridge": ridge}
-    settings |= {"ties": ties, "max_rounds": max_rounds, "robust": robust}
+    settings |= {"ties": ties, "max_rounds": max_rounds, "robust": robust, "risk_from": risk_from}
+    settings |= {"small_sample_correction": small_sample_correction, "from_time_zero": from_time_zero}
+    settings["before_0_10"] = training.task.rules.before_0_10
     design, models = plan_regression(schema, settings, study, server.size)
     statistics = build_statistics(training, study, settings, server.size)
     rounds = StatisticsRounds(server, statistics, exchange, patience=patience, least=cohort, gathering=gathering)
@@ -181,8 +193,10 @@ async def regression(
     design = replace(design, recoding=recoding)
 
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
-    details = Details(fit)
-    for result, step in details.list_steps(screening, study, keeps_results(find_privacy(exchange))):
+    is_robust = needs_robust_errors(fit)
+    fit = await rounds.run(screening.run(add_robust_sums(fit, is_robust)))
+    details = Details(fit, is_robust)
+    for result, step in details.list_steps(design, screening, study, keeps_results(find_privacy(exchange))):
         await run_unless_withheld(result, step)
     description = None
     if study.describe is not False:

@@ -25,10 +25,8 @@ from quorate.statistics.regression.absolute_risk import (
 from quorate.statistics.regression.fit import Fit
 from quorate.statistics.regression.proportional_hazards import TimeTrends, check_proportional_hazards
 from quorate.statistics.regression.refits import (
-    add_robust_sums,
     build_refit_statistics,
     fit_unadjusted,
-    needs_robust_errors,
 )
 from quorate.statistics.regression.validation import _has_maximum
 from quorate.statistics.results import Exclusion, HypothesisTest
@@ -53,6 +51,10 @@ def build_statistics(
         of_model.append(TimeTrends(design))
     group = survival.find_group(schema, study)
     of_cohort: list[Statistic] = [] if group is None else [LogRankSums(schema, group)]
+    start = design.settings.risk_from
+    if start is not None and start not in (study.risk_at or ())[:-1]:
+        problem = f"`risk_from = {start:g}` must be one of the times of `risk_at` in [study], and not the last"
+        raise RecipeError(problem, "list it there")
     if study.risk_at:
         if design.family != "cox":
             problem = f"`risk_at` in [study] is a setting of Cox regression, but the family is {design.family}"
@@ -74,10 +76,12 @@ class Details:
     """The further results, which the procedures of `list_steps` fill in.
 
     Args:
+        is_robust: Whether standard errors are robust even if everybody has one row.
         findings: The findings of the data checks; None if there were no checks.
     """
 
     fit: Fit
+    is_robust: bool = False
     findings: list[Finding] | None = None
     unadjusted: list[Fit] = field(default_factory=list)
     trends: list[HypothesisTest] = field(default_factory=list)
@@ -87,16 +91,17 @@ class Details:
     notes: list[str] = field(default_factory=list)
 
     def list_steps(
-        self, screening: Screening, study: StudySettings, keeps_results: bool = False
+        self, design: Design, screening: Screening, study: StudySettings, keeps_results: bool = False
     ) -> Iterator[tuple[str, Procedure[None]]]:
-        """Yield the procedures with their results' names. Each must have run before the next one is taken."""
-        design = self.fit.model.problem.design
+        """Yield the procedures with their results' names. Each must have run before the next one is taken.
+
+        Args:
+            design: The design as the sites know it; that of the fit has groups if its errors are robust.
+        """
         min_cell = screening.tighten(study).min_cell
-        is_robust = needs_robust_errors(self.fit)
         yield "checks of the data", self._store("findings", check_data(design.schema, min_cell, keeps_results))
-        yield "robust standard errors", self._store("fit", screening.run(add_robust_sums(self.fit, is_robust)))
         if study.unadjusted:
-            fitting = screening.run(fit_unadjusted(design, min_cell, is_robust))
+            fitting = screening.run(fit_unadjusted(design, min_cell, self.is_robust))
             yield "unadjusted estimates", self._store("unadjusted", fitting)
         group = survival.find_group(design.schema, study)
         if group is not None:

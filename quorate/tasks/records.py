@@ -185,3 +185,4 @@ class TaskRecords:
     owner_names: dict[int, str] = field(default_factory=dict)
     _facts: TableFacts | None = None
     _outcomes: PlanOutcomes | None = None
+    _has_counts: bool = False

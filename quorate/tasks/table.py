@@ -24,7 +24,7 @@ from quorate.tasks import Task, TaskProperties
 from quorate.tasks.columns import ByName, measures, normalize_name
 from quorate.tasks.columns.conditions import parse_conditions
 from quorate.tasks.columns.derived_choice import compute_extra_decay
-from quorate.tasks.columns.earlier_runs import began_before_0_6
+from quorate.tasks.columns.earlier_runs import began_before_0_6, began_before_0_10
 from quorate.tasks.columns.encoding import Feature, list_surprises
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.tables import _describe_reading, find_files, find_trained_mapping
@@ -39,6 +39,7 @@ from quorate.tasks.disclosure.tables.plan_outcomes import add_outcomes
 from quorate.tasks.formula.parsing import parse_formula
 from quorate.tasks.readers.old_reading import is_old_reading
 from quorate.tasks.records import TaskRecords
+from quorate.tasks.tabular.fitting import holds_counts
 from quorate.tasks.tabular.formula_inputs import choose_inputs, convert_ranges
 from quorate.tasks.tabular.loading import Loaded, build_absent, load_table
 from quorate.tasks.tabular.models import Scaled, _choose_gain, build_model
@@ -50,6 +51,7 @@ from quorate.tasks.tabular.outcome import (
     warn_of_class_weights,
 )
 from quorate.tasks.tabular.prediction import TableReader
+from quorate.tasks.tabular.repeated_ids import describe_found_group, find_group, require_known_people
 from quorate.tasks.tabular.samples import build_schema
 from quorate.tasks.tabular.selection import Roles, Source, select_rows
 
@@ -93,6 +95,7 @@ def table(
     plan: Annotated[dict[str, Any] | None, ADDED] = None,
     init_gain: Annotated[float | None, ADDED] = None,
     regression: Annotated[dict[str, Any] | None, ADDED] = None,
+    independent_rows: Annotated[bool, ADDED] = False,
 ) -> Task:
     """Predict a column of a table from the others.
 
@@ -122,7 +125,8 @@ def table(
         rows: the conditions that a row must meet, by column: a value, a list of values, or a table with `min`, `max`,
             `above`, `below`, `in`, `not` or `missing`.
             A missing value meets only `missing = true`.
-        group: the column that identifies a person. No split separates the rows of one group.
+        group: the column that identifies a person. No split separates the rows of one group. "": a column with a name
+            such as `patient_id`, if its values repeat.
         time: the column with the time until the event or censoring, or with the exposure of a count. It is never a
             predictor.
         event: the class that counts as the event, while all others count as none; None: of two classes, one like
@@ -145,6 +149,7 @@ def table(
             Adam suffice; SGD can diverge with it. None: derived with `features` for a small table and an optimizer
             like Adam, outside federations, and stored with the run.
         regression: the kind of regression that `evaluation` scores, which is taken from the run in `weights`.
+        independent_rows: whether each row counts as a different person, although a column looks like repeated ids.
 
     Returns:
         A task with x (n, inputs), float32, and y (n,): int64 classes, or float32 numbers.
@@ -155,17 +160,24 @@ def table(
     """
     given = tuple(map(_parse_feature, features))
     roles = _build_roles(target, owner, group, time, predictors, rows, categories, entry, event, formula)
-    roles = _add_plan(roles, plan, subgroup)
+    roles = replace(_add_plan(roles, plan, subgroup), _are_independent=independent_rows)
     _require_settings(roles, given, test, threshold, class_weights)
     if init_gain is not None and not 1 <= init_gain <= 100:
         raise RecipeError(f"`init_gain` must be from 1 to 100; got {init_gain}", "init_gain = 4, or leave it out")
     old_reading = is_old_reading() or any(each.kind == "date" and each.center < _YEAR_200 for each in given)
     is_old = old_reading or get_split_options().is_old or preprocessing == "0.3"
     source, is_linear = Source(data, sheet, encoding, site, old_reading, is_old), model == "linear" and not is_old
+    found_group = ""
+    has_counts = False
     try:
         require_wanted()
         with source.reading():
             selected = select_rows(source, file, roles)
+            # The sites of a federation need the same `group`, and only a recipe can give them that.
+            if not given and get_gate() is None and (found_group := find_group(selected, roles)):
+                roles = replace(roles, group=found_group)
+                selected = select_rows(source, file, roles)
+            has_counts = is_linear and not began_before_0_10() and holds_counts(selected, target)
     except MissingFile as error:  # a server knows the features from its clients, and a trained model from its run
         if not given:
             raise
@@ -212,6 +224,9 @@ def table(
     settled: dict[str, Any] = {"features": stored, "l2": l2}
     if init_gain is not None:
         settled["init_gain"] = init_gain
+    if found_group:
+        settled["group"] = found_group
+        notes.append(describe_found_group(found_group))
     task = Task(
         model=lambda: build_model(model, width, outputs, hidden, recipe_folder, inputs[:-1], init_gain),
         loss=functional.cross_entropy,
@@ -235,6 +250,7 @@ def table(
             loaded.splitter,
             owner_names=owners,
             _facts=loaded._facts,
+            _has_counts=has_counts,
         ),
     )
     if roles._planned is not None and not loaded.train.absent:
@@ -297,7 +313,9 @@ def shares(
     is_old = is_old_reading() or others.get("preprocessing") == "0.3"
     source = Source(data, sheet, encoding, site, is_old_reading(), is_old)
     with source.reading():
-        columns = select_rows(source, file, roles).columns
+        selected = select_rows(source, file, roles)
+        require_known_people(selected, None, replace(roles, _are_independent=others.get("independent_rows", False)))
+    columns = selected.columns
     used, listed = [*roles.list_predictors(columns), roles._get_target(columns)], ByName(roles.categories)
     known = columns[target].with_categories(listed[target]) if listed.has(target) else columns[target]
     if 0 < known.values.null_count() < len(known.values):

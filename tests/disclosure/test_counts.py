@@ -5,22 +5,21 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from quorate.statistics import Disclosure, run_locally
+from quorate.statistics import Disclosure
 from quorate.statistics.inputs.models import Models
 from quorate.statistics.inputs.recoding import Recoding
-from quorate.statistics.regression.fit import build_statistics, fit_regression
 from quorate.statistics.regression.site_sums import Moments, NewtonSums
 from quorate.statistics.regression.summary import summarize_fit
 from quorate.tasks.disclosure.language import list_unsafe_terms
 from tests.disclosure.poisson_site import AT_ZERO, LIMITS, POISSON, make_site
 from tests.sites.disclosure.federation import Federation, format_recipe
-from tests.statistics.regression.studies import column, simulate
+from tests.statistics.regression.studies import column, fit_sites, simulate
 
 
 def regress(table, limits):
     design = replace(table.design(), recoding=Recoding.begin(table.schema, limits))
     sites = [replace(each, disclosure=limits) for each in table.sites]
-    return summarize_fit(run_locally(fit_regression(design, Models()), build_statistics(design, Models()), sites), {})
+    return summarize_fit(fit_sites(design, sites), {})
 
 
 @pytest.mark.parametrize("events", [0, 1])
@@ -34,13 +33,7 @@ def test_dispersion_is_called_a_lower_bound_whatever_her_outcome(events):
     assert not exact.dispersion_is_lower_bound
     assert found.dispersion <= exact.dispersion
     assert "lower bound" in found.method
-    assert "lower bound" in found.warnings[-1]
     assert column(found, "std_error") == pytest.approx(column(exact, "std_error"))
-
-
-def test_overdispersion_is_given_as_a_lower_bound():
-    table = replace(simulate("poisson", repeats=2), person=None)
-    assert "the counts vary at least" in regress(table, LIMITS).warnings[-1]
 
 
 @pytest.mark.parametrize("place", ["fitted", "incomplete", "held out", "filtered"])

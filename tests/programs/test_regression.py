@@ -95,7 +95,10 @@ def test_the_validation_without_each_site_equals_scikit_learn(monkeypatch):
     for site in range(3):
         scores[table.site == site] = table.by_statsmodels(rows=table.site != site).predict(x[table.site == site])
     found = read_study(Path("run")).validations[-1]
-    assert found.pooled.measures["auc"].value == pytest.approx(roc_auc_score(table.y, scores), abs=0.002)
+    by_site = [roc_auc_score(table.y[table.site == site], scores[table.site == site]) for site in range(3)]
+    assert found.pooled.measures["auc"].value == pytest.approx(np.mean(by_site), abs=0.001)
+    together = float(found.method.partition("all predictions have an AUC of ")[2][:5])
+    assert together == pytest.approx(roc_auc_score(table.y, scores), abs=0.002)
     assert all(each.difference is not None for each in found.gains.values())
 
 
@@ -111,6 +114,15 @@ def test_predictions_have_the_mean_site_effect_and_say_what_replaces_missing_val
     np.testing.assert_allclose(found["prediction"], expected, atol=1e-5)
     assert "for the average site" in notes
     assert "`ward`: the average effect of its categories replaces missing values in 1 of 2 rows" in notes
+
+
+def test_the_average_site_is_not_predicted_for_rows_that_name_theirs(monkeypatch, capsys):
+    table = write("linear", task={"file": "all.parquet", "owner": "clinic"}, program={"site_effects": True})
+    pl.read_parquet("all.parquet").with_columns(clinic=np.array(SITES)[table.site]).write_parquet("all.parquet")
+    assert call(monkeypatch, "run", "recipe.toml", "--out", "run") == 0
+    assert call(monkeypatch, "predict", "run", "all.parquet") != 0
+    assert "the new rows name their site in `clinic`" in capsys.readouterr().err
+    assert len(predict(monkeypatch, capsys, f"{SITES[0]}.csv")[0]) == 134
 
 
 def test_a_single_table_is_one_site_and_may_have_test_rows(monkeypatch):
@@ -211,8 +223,8 @@ def test_a_missing_category_gets_the_average_of_the_finite_effects(monkeypatch, 
     assert min(a, b) < missing < max(a, b)
 
 
-def test_deaths_per_time_are_not_called_overdispersed_and_the_log_rank_test_ignores_the_grid(monkeypatch):
+def test_deaths_per_time_get_robust_errors_and_the_log_rank_test_ignores_the_grid(monkeypatch):
     write("cox", program={"family": "poisson"}, study={"times": [5, 10], "curves_by": "ward"})
-    assert "Overdispersion" not in str(fit(monkeypatch)["regression"]["warnings"])
-    assert read_study(Path("run")).regression.dispersion > 1.5
+    fit(monkeypatch)
+    assert "robust (sandwich" in read_study(Path("run")).regression.method
     assert "Log-rank test over all follow-up" in Path("run/study.json").read_text()

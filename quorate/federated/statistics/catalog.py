@@ -32,6 +32,7 @@ def build_statistics(
     if find_scored_split(program):
         return build_fixed_statistics(training, schema)
     if not trains_model(program):
+        program = {**program, "before_0_10": training.task.rules.before_0_10}
         return _build_screened_statistics(schema, study, program, size)
     from quorate.federated.held_out import build_held_out_statistics  # imports SciPy, which takes time
 

@@ -13,10 +13,11 @@ from quorate.runs.recipe.recipe import Recipe
 
 _TRAINING = (
     "The model was trained on changed rows{exception}: sites with rules replace categories, classes and"
-    " extreme numbers that fewer than `min_cell` of their people have, also in the target. Predictions can"
-    " be too small, and predictions for replaced categories are unreliable. The losses of its rounds are those of the"
-    " changed rows; so is a metric of early stopping, unless the operators have approved the run."
+    " extreme numbers that fewer than `min_cell` of their people have{target}. Predictions for replaced categories are"
+    " unreliable. The losses of its rounds are those of the changed rows; so is a metric of early stopping, unless the"
+    " operators have approved the run."
 )
+_TARGET = ", also in a numeric target, whose predictions can then be too small"
 _REMEDY = "`true_rows = true` in [study] asks their operators to approve the true rows."
 _STOPPING = (
     "The metric of early stopping may be approximate: sites with rules coarsen accuracies and AUCs, unless their"
@@ -38,7 +39,8 @@ def _describe_changes(recipe: Recipe) -> str:
     if hides_losses(find_privacy(recipe.exchange)):
         exempt.append("an epsilon budget")
     exception = f", except at sites with {' or '.join(exempt)}" if exempt else ""
-    return f"{_TRAINING.format(exception=exception)} {_REMEDY}"
+    may_be_numeric = recipe.study.true_rows is False or recipe.rules.before_0_10  # otherwise, sites refuse that
+    return f"{_TRAINING.format(exception=exception, target=_TARGET * may_be_numeric)} {_REMEDY}"
 
 
 def record_changed_rows(folder: Path, recipe: Recipe) -> str:

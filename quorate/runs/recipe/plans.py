@@ -24,8 +24,12 @@ if TYPE_CHECKING:
 _FREE_TABLES = ("cluster", "simulator", "processes", "record", "federation", "availability")
 """Tables that say how a run is carried out, and not what it computes."""
 _FREE_KEYS = {
-    "task": ("threshold", "features"),  # a server settles `features` anyway; sites compare what follows from them
-    "program": ("family", "reference", "ridge", "ties", "max_rounds", "robust", "cohort", "gathering", "patience"),
+    # A server settles `features` anyway; sites compare what follows from them.
+    "task": ("threshold", "features", "independent_rows"),
+    "program": (
+        *("family", "reference", "ridge", "ties", "max_rounds", "robust", "cohort", "gathering", "patience"),
+        *("small_sample_correction", "from_time_zero", "risk_from"),
+    ),
     "study": ("units",),
     "privacy": ("secure_aggregation", "results_by_client", "min_clients", "members"),
 }

@@ -37,7 +37,8 @@ class FederatedFolds:
 
     def __init__(self, recipe: Recipe, where: Path, names: Mapping[int, str]) -> None:
         """List the validation folds of all designs in the recipe's study, whose models are kept in `where`."""
-        self._recipe, self._where, self._names, self._files = recipe, where, names, FoldFiles(where, names)
+        self._recipe, self._where, self._names = recipe, where, names
+        self._files = FoldFiles(where, names, recipe.rules.before_0_10)
         self._designs = list_designs(recipe.study, recipe.workers)
         self._folds = [Fold(design, number) for design, count in self._designs.items() for number in range(count)]
 

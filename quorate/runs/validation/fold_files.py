@@ -13,6 +13,7 @@ from quorate.federated.fold_evaluation import evaluate_folds
 from quorate.federated.folds import Fold, FoldDesign
 from quorate.network.serialization import load_tree, save_tree
 from quorate.statistics import Procedure
+from quorate.statistics.evaluation.site_mean import average_site_aucs
 from quorate.statistics.results import Validation
 from quorate.tasks.records import Schema
 
@@ -30,9 +31,11 @@ class FoldFiles:
     Args:
         run: The run's folder.
         names: The names of the sites by their numbers, for warnings.
+        before_0_10: Whether the run began with version 0.9 or earlier, which ranks all sites' predictions together.
     """
 
-    def __init__(self, run: Path, names: Mapping[int, str] | None = None) -> None:
+    def __init__(self, run: Path, names: Mapping[int, str] | None = None, before_0_10: bool = False) -> None:
+        self._before_0_10 = before_0_10
         self._folder, self._names = run / "folds", names or {}
 
     def _path(self, fold: Fold) -> Path:
@@ -66,6 +69,8 @@ class FoldFiles:
         trees = [self.load(fold) for fold in folds]
         models = [leaf(tree, PARAMETERS) if unseen is None or PARAMETERS in tree else unseen for tree in trees]
         validation = yield from evaluate_folds(schema, design, torch.stack(models))
+        if not self._before_0_10:
+            validation = average_site_aucs(validation)
         warnings = [
             f"the model without {fold.describe(self._names)} also lacks sites that took part in none of its rounds: "
             + ", ".join(self._names.get(site, f"client {site}") for site in leaf(tree, ABSENT).tolist())

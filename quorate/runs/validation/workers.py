@@ -42,7 +42,8 @@ Simulate = Callable[..., Any]
 
 def conduct_study(run: OpenRun, simulate: Simulate) -> None:
     """Train the models that are missing, evaluate them, describe the cohort if asked, and write `study.json`."""
-    recipe, task, files = run.recipe, run.training.task, FoldFiles(run.where)
+    recipe, task = run.recipe, run.training.task
+    files = FoldFiles(run.where, before_0_10=recipe.rules.before_0_10)
     shards = divide_by_owner(task.train)
     training = Training(task, lambda data, size, rand: shards, len(shards), recipe.rand)
     schema = find_schema(training)

@@ -25,7 +25,7 @@ from quorate.statistics import cohort
 from quorate.statistics.disclosure.screening.plan_tests import build_scope
 from quorate.statistics.evaluation.text import _describe_briefly
 from quorate.statistics.evaluation.text import describe as describe_validation
-from quorate.statistics.inputs.design import Design, build_design
+from quorate.statistics.inputs.design import Design, build_design, require_family_of_counts
 from quorate.statistics.regression.plan import list_models, read_settings
 from quorate.statistics.regression.summary import describe_model, describe_predictions
 from quorate.statistics.regression.text import _format_table, describe
@@ -48,6 +48,8 @@ class Regression(Federated):
         """Return a table's task with its model replaced by that of the regression."""
         design = _build_design(recipe, task)
         _require_fitting_settings(recipe, design)
+        if task.records._has_counts:
+            require_family_of_counts(design)
         if recipe.study.min_cell > 1:
             task = replace(task, notes=drop_counts(task.notes))
         facts = task.records._facts
@@ -55,8 +57,11 @@ class Regression(Federated):
             task = replace(task, records=replace(task.records, _facts=replace(facts, is_compared=False)))
         if recipe.study.risk_at and design.family == "cox":
             note = _RISKS.format(", ".join(f"{each:g}" for each in recipe.study.risk_at))
+            if design.settings.risk_from is not None:
+                note += f", for people who have had no event until {design.settings.risk_from:g}"
             return adapt_task(task, design.family, [note], recipe.study.risk_at)
-        return adapt_task(task, design.family, [*describe_predictions(design), *warn_of_subgroup(design.schema)])
+        notes = [*describe_predictions(design), *warn_of_subgroup(design.schema)]
+        return adapt_task(task, design.family, notes, _has_site_effects=design.settings.site_effects)
 
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
         """Return the federation's lines and warnings on weak settings for the topic "readers", else nothing."""

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate.statistics import Answers, Arrays, Procedure, Query
-from quorate.statistics.advice import name_event, name_person
+from quorate.statistics.advice import name_event
 from quorate.statistics.checks.query import ProfileCounts, Profiles, ProfileSums, Verdicts
 from quorate.statistics.checks.verdicts import KINDS, is_checked, judge_site
 from quorate.statistics.disclosure.answers.data_checks import LEAST_GROUP, ROW_FLAGS, is_kept, list_checked
@@ -45,10 +45,6 @@ _TEXTS = {
     ),
     "leak": "`{column}` may give the outcome away {where}. If it is known only afterwards, leave it out.",
     "blank groups": "The `group` is blank in some rows {where}. Each of them counts as a person of its own.",
-    "repeated ids": (
-        "A column that seems to identify people repeats {where}. If people have several rows, intervals are too narrow:"
-        " name that column as {person}."
-    ),
     "duplicates": "Many rows equal another one {where}. If they were exported twice, intervals are too narrow.",
     "overlaps": "Periods of one `group` overlap {where}. If it is one person, that time at risk counts twice.",
 }
@@ -104,7 +100,7 @@ def _list_findings(schema: Schema, verdicts: Answers) -> list[Finding]:
         for site in checked.keys() - known:
             found += [Finding(kind, column.name, site) for kind in compress(KINDS, checked[site]["verdicts"][index])]
     for site, own in checked.items():
-        found += [Finding(kind, "", site) for kind in compress(ROW_FLAGS, own["flags"])]
+        found += [Finding(kind, "", site) for kind in compress(ROW_FLAGS, own["flags"]) if kind]
     for (name, value), sites in zip(schema._listed, verdicts.total["listed"], strict=True):
         if not sites:
             found += [Finding("unmatched", f"{name} = {value}", site) for site in checked]
@@ -123,6 +119,6 @@ def word_findings(findings: Sequence[Finding], names: Mapping[int, str], schema:
         if kind == "unchecked":
             notes.append(f"The data were not checked {where}: that needs {LEAST_PEOPLE} people, and `compare_data`.")
         else:
-            settings = {"person": name_person(schema), "event": name_event(schema)}
+            settings = {"event": name_event(schema)}
             warnings.append((_TEXTS | _OF_ALL_SITES)[kind].format(column=column, where=where, **settings))
     return warnings, notes

@@ -137,6 +137,13 @@ def _estimate_auc(auc: float, variance: float, moments: Moments) -> Estimate | N
     return make_auc_interval(auc, math.sqrt(max(variance, 0.0) * correction), people)
 
 
+def _allow_for_ties(auc: Estimate | None, error: float) -> Estimate | None:
+    """Widen an interval by the most that predictions which no bin has told apart can have moved the AUC."""
+    if auc is None or auc.lower is None or auc.upper is None:
+        return auc
+    return Estimate(value=auc.value, lower=max(auc.lower - error, 0.0), upper=min(auc.upper + error, 1.0))
+
+
 def _estimate_exactly(rows: Rows, moments: Moments) -> dict[str, Estimate | None]:
     """Return the AUC and the calibration slope of one site's rows."""
     auc, influences = rank_rows(rows.target, rows.predicted)
@@ -209,7 +216,8 @@ def evaluate_binary(name: str, arguments: Arrays, threshold: float) -> Procedure
     if line is not None:
         measures["calibration_slope"] = estimate_slope(line, answers.total["derivatives"], moments.effective_people)
     error = float(histogram.bound_errors().sum())
-    warning = f"Many predictions are almost equal and count as ties, which may change the pooled AUC by {error:.3f}."
+    if error > TOLERANCE:
+        measures["auc"] = _allow_for_ties(measures["auc"], error)
     curve = Moments(answers.total["curve"])
     return publish(
         answers,
@@ -218,5 +226,4 @@ def evaluate_binary(name: str, arguments: Arrays, threshold: float) -> Procedure
         has_events=True,
         roc=curves.trace_roc(coarse),
         calibration=curves.trace_calibration(curve, range(len(calibration_cuts)), is_binary=True),
-        warnings=(warning,) if error > TOLERANCE else (),
     )

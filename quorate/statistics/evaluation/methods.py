@@ -62,9 +62,8 @@ _DESIGNS: dict[Design, str] = {
         f" The estimates are about these models on new people of these sites. {_OVERLAP}"
     ),
     "leave_one_site_out": (
-        "Each site's rows are predicted by the model that was fitted without that site. Pooled measures mix these"
-        " models, and understate discrimination if the outcome's level differs between sites; the measures by site do"
-        f" not. Intervals are about new people of these sites, and don't cover the differences between sites."
+        "Each site's rows are predicted by the model that was fitted without that site."
+        f" Intervals are about new people of these sites, and don't cover the differences between sites."
         f" {_OVERLAP}"
     ),
 }

@@ -38,6 +38,9 @@ _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)  # `flo
 class RegressionSettings:
     """The settings of the program `regression`; see `quorate.programs.regression`.
 
+    Args:
+        before_0_10: Whether the study began with version 0.9 or earlier, whose defaults it keeps.
+
     Raises:
         RecipeError: If a number is out of range.
     """
@@ -49,6 +52,10 @@ class RegressionSettings:
     ties: Ties = "efron"
     max_rounds: int = 50
     robust: bool | None = None
+    small_sample_correction: bool | None = None
+    from_time_zero: bool = False
+    risk_from: float | None = None
+    before_0_10: bool = False
 
     def __post_init__(self) -> None:
         """Raise `RecipeError` if `ridge` or `max_rounds` is out of range."""
@@ -375,6 +382,15 @@ def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:
     if time is not None and time.is_date:
         raise RecipeError(f"`{time.name}` holds dates, but `time` is a duration", "name a column of days or years")
     return wanted
+
+
+def require_family_of_counts(design: Design) -> None:
+    """Raise `RecipeError` if a target that looks like counts would get a linear regression by default."""
+    if design.settings.family == "auto" and design.family == "linear" and design._outcome is None:
+        raise RecipeError(
+            f"`{design.schema.target.name}` looks like counts, for which a linear regression has wrong intervals",
+            'family = "poisson" in [program] for rate ratios, or family = "linear" for differences',
+        )
 
 
 def read_numbers(target: Variable) -> Floats | None:

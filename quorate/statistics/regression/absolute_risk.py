@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from quorate.core.errors import DataError
 from quorate.statistics import Answers, Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics.advice import name_setting
 from quorate.statistics.base import SingleQuery
@@ -37,6 +38,7 @@ from quorate.statistics.results import Estimate, Risk
 from quorate.tasks.records import Floats, Records
 from quorate.tasks.tabular.samples import build_empty_records
 
+_RISK_FROM = "write risk_from = ... in [program], with a time of {} at which all sites follow people"
 _SUMS = ("hazard", "variance", "slope")
 _MAX_LOG_RATIO = math.e * TOLERANCE
 """Hazards whose logarithms differ by this much give everybody's risks within the tolerance, since h exp(-h) <= 1/e."""
@@ -146,11 +148,11 @@ class _RiskTable:
         self.factor = float(np.exp(self._x @ fit.model.coefficients + design.read_offset(row)[0]))
         self.baseline = np.zeros(len(times))
         self.warnings = list[str]()
-        if answers.total["late"] > 0.5:
-            self.warnings.append(
-                "Not all sites follow people from time 0, so absolute risks omit the hazard before a site's first"
-                " entry. They are too low, unless all sites begin at the same time, and the risk is meant from then on."
-            )
+        if answers.total["late"] > 0.5 and design.settings.risk_from is None:
+            problem = "not all sites follow people from time 0, so risks from then on would be too low"
+            if not design.settings.before_0_10:
+                raise DataError(problem, _RISK_FROM.format(name_setting(design.schema, "risk_at")))
+            self.warnings.append(f"This study began before version 0.10, and keeps its risks, although {problem}.")
 
     def withhold(self, index: int, reason: str) -> None:
         self.warnings.append(f"There is no risk at {self._times[index]:g}: {reason}")
@@ -174,14 +176,33 @@ class _RiskTable:
         return Risks(self.baseline, tuple(self._risks), self._profile, self.warnings)
 
 
+def _start_sums(design: Design, times: tuple[float, ...], answers: Answers) -> tuple[Answers, range]:
+    """Return the sums over the events after `risk_from`, and the indices of the later times."""
+    start = design.settings.risk_from
+    if start is None:
+        return answers, range(len(times))
+    first = times.index(start)
+    if answers.total["ended"][first] > 0.5:
+        hint = _RISK_FROM.format(name_setting(design.schema, "risk_at"))
+        raise DataError(f"`risk_from = {start:g}` is outside a site's follow-up", hint)
+    total = dict(answers.total)
+    axis = total["hazard"].ndim - 1  # of the times
+    for name in {*_SUMS, "events"} & total.keys():
+        before = total[name].take([first], axis)
+        total[name] = total[name] - (before[::-1] if axis else before)  # a lower bound loses the upper one
+    by_site = {site: {"hazard": own["hazard"] - own["hazard"][first]} for site, own in answers.by_site.items()}
+    return Answers(total, by_site), range(first + 1, len(times))
+
+
 def estimate_risks(fit: Fit, times: tuple[float, ...], min_cell: int) -> Procedure[Risks]:
     """Return the exact risks of sites without rules."""
     answers = yield Query(BaselineHazards.name, {"coefficients": fit.model.coefficients})
+    answers, later = _start_sums(fit.model.problem.design, times, answers)
     total = answers.total
     table = _RiskTable(fit, times, answers)
     change = f"Change {name_setting(fit.model.problem.design.schema, 'risk_at')}."
     counted = 0
-    for index in range(len(times)):
+    for index in later:
         events = round(total["events"][index])
         if total["ended"][index] > 0.5:
             table.withhold(index, f"it is outside a site's follow-up. {change}")
@@ -198,10 +219,12 @@ def bound_risks(fit: Fit, times: tuple[float, ...], min_cell: int, grid: Grid) -
     """Return the risks of sites with rules. They are exact at the cuts of the grid, and bounded between them."""
     search, proof = yield from search_grid(grid, min_cell)
     answers = yield Query(BaselineBounds.name, {"coefficients": fit.model.coefficients, **proof})
+    answers, later = _start_sums(fit.model.problem.design, times, answers)
     total = answers.total
     table = _RiskTable(fit, times, answers)
     setting = name_setting(grid.schema, "risk_at")
-    for index, time in enumerate(times):
+    for index in later:
+        time = times[index]
         if total["ended"][index] > 0.5:
             table.withhold(index, f"a site has too few people at risk by then, or too few events. Change {setting}.")
             continue

@@ -7,16 +7,16 @@ from collections.abc import Iterator
 import numpy as np
 
 from quorate.statistics.advice import name_model_terms, name_person
-from quorate.statistics.inputs.design import MAX_ROUNDS, Design
-from quorate.statistics.regression.fit import Fit, describe_missing, format_count, is_one_sided
-from quorate.statistics.regression.inference import Inference, _format_lower_bound, _is_overdispersed
+from quorate.statistics.inputs.design import MAX_ROUNDS
+from quorate.statistics.regression.few_groups import has_few_groups, is_corrected
+from quorate.statistics.regression.fit import Fit, describe_missing, format_count, has_unknown_origin, is_one_sided
+from quorate.statistics.regression.inference import Inference
 from quorate.statistics.regression.labels import Labels, list_names
 from quorate.statistics.regression.problem import count_levels
 from quorate.statistics.regression.withholding import list_withheld_terms
 from quorate.tasks.columns.encoding import MOST_CATEGORIES
 
 _ROWS_PER_TERM = 10  # Peduzzi et al., Journal of Clinical Epidemiology 49(12), 1996
-_FEW_GROUPS = 30
 _HIGH_INFLATION = 100.0
 
 
@@ -28,7 +28,7 @@ def collect_warnings(fit: Fit, inference: Inference, labels: Labels, min_cell: i
     """
     return [
         *_check_maximum(fit, inference, labels, min_cell),
-        *_check_repeated_people(fit),
+        *_check_earlier_defaults(fit),
         *_check_rows(fit, labels, min_cell),
         *_check_terms(fit, labels),
         *_check_categories(fit, labels),
@@ -96,29 +96,22 @@ def _describe_one_sided_levels(fit: Fit, labels: Labels, min_cell: int) -> Itera
                 yield f"{'Every' if total > 0.5 else 'No'} row with `{name}`{role} has an event."
 
 
-def _check_repeated_people(fit: Fit) -> Iterator[str]:
-    """Yield warnings if some people have several rows, which the model does not allow for."""
+def _check_earlier_defaults(fit: Fit) -> Iterator[str]:
+    """Yield a warning if a resumed study keeps a default of version 0.9 that can give wrong numbers."""
     problem = fit.model.problem
-    if fit.count("people") >= problem.rows:
+    design = problem.design
+    if not design.settings.before_0_10:
         return
-    schema = problem.design.schema
-    if problem.design.family == "cox" and schema.entry is None:
-        remedy = 'name their start as entry = "..." in [task]'
-        if schema._planned is not None:
-            remedy = "write Surv(start, stop, event) in `formula`, and among the `outcomes` in [plan]"
-        yield (
-            "Some people have several rows, and each row is at risk from time 0. If the rows are successive periods"
-            f" of one follow-up, the hazard ratios are wrong: {remedy}."
-        )
-    if not schema.has_groups:  # the server has asked for the sums, so naming the column would not help
-        yield (
-            "By the sites' rule `person`, some people have several rows. A site has not sent the sums for robust"
-            " standard errors, so the rows are treated as independent, and intervals may be too narrow."
-        )
+    start = "This study began before version 0.10, and keeps that version's"
+    if has_unknown_origin(design, fit.moments):
+        yield f"{start} assumption that each of a person's rows is at risk from time 0. A new run asks about that."
+    is_model_based = design.family == "poisson" and not design.schema.has_groups and design.settings.robust is None
+    if is_model_based or (design.schema.has_groups and has_few_groups(fit)):
+        yield f"{start} standard errors, which can be too small. A new run corrects them."
 
 
 def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
-    """Yield warnings on rows and sites that were left out, and on counts that are not whole numbers."""
+    """Yield warnings on rows and sites that were left out."""
     design = fit.model.problem.design
     if missing := describe_missing(design, fit.moments, min_cell):
         lost = format_count(fit.count("rows") - fit.model.problem.rows, min_cell)
@@ -138,11 +131,6 @@ def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
     if lost_sites := [labels.name_level(-1, site) for site, has_rows in fit.sites.items() if not has_rows]:
         subject = "Sites {} have" if len(lost_sites) > 1 else "Site {} has"
         yield f"{subject.format(list_names(lost_sites))} no complete row, and no influence on the estimates."
-    if fit.count("fractions"):
-        yield (
-            f"`{design.schema.target.name}` is not a whole number in all rows, but the standard errors of Poisson"
-            " regression hold for counts."
-        )
 
 
 def _check_terms(fit: Fit, labels: Labels) -> Iterator[str]:
@@ -201,7 +189,7 @@ def _check_categories(fit: Fit, labels: Labels) -> Iterator[str]:
 
 
 def _check_uncertainty(fit: Fit, inference: Inference, min_cell: int) -> Iterator[str]:
-    """Yield warnings on missing standard errors, too few events or groups, and overdispersion."""
+    """Yield warnings on missing standard errors, and on too few events."""
     problem = fit.model.problem
     design, terms = problem.design, int((problem.columns > 0).sum())
     if fit.model.state.status != "converged":
@@ -210,6 +198,8 @@ def _check_uncertainty(fit: Fit, inference: Inference, min_cell: int) -> Iterato
         cause = "the model fits all rows exactly. Choose fewer terms."
         if design.schema.has_groups and fit.count("people") < 2:
             cause = f"all rows are of one group. Choose another column as {name_person(design.schema)}."
+        elif is_corrected(fit) and "steps" not in fit.last and fit.count("people") <= len(problem.columns):
+            cause = "sites with rules need more groups than terms. Choose fewer terms."
         yield f"No standard errors are given: {cause}"
     events = count_events(fit)
     if design.family != "linear" and events < _ROWS_PER_TERM * terms and not design.settings.ridge:
@@ -217,36 +207,4 @@ def _check_uncertainty(fit: Fit, inference: Inference, min_cell: int) -> Iterato
         yield (
             f"There are {format_count(round(events), min_cell)} {what} for {terms} term{'s' * (terms > 1)}. With fewer"
             f" than {_ROWS_PER_TERM} per term, estimates tend to be too large, and intervals may be unreliable."
-        )
-    if design.schema.has_groups and (groups := fit.count("people")) < max(_FEW_GROUPS, 2 * terms):
-        yield f"There are only {format_count(groups, min_cell)} groups, so robust standard errors may be too small."
-    if design.schema.event is None:  # with an event, Pearson's statistic reflects the short times alone
-        yield from _check_dispersion(design, inference)
-
-
-def _check_dispersion(design: Design, inference: Inference) -> Iterator[str]:
-    """Yield a warning if counts are overdispersed, or if the standard errors rest on a check that can miss it."""
-    dispersion = inference.dispersion
-    if dispersion is None:
-        return
-    is_too_large = _is_overdispersed(design, inference)
-    is_default = design.settings.robust is None and design.schema._planned is not None and is_too_large
-    remedy = "for robust ones, set `robust = true` in [program]"
-    if design.settings.robust or is_default:
-        remedy = "a site has not sent the sums for robust ones"
-    if is_too_large:
-        times = f"{dispersion:.2f}"
-        factor = f"about {dispersion**0.5:.2f}"
-        if design._limits_residuals:
-            times = f"at least {_format_lower_bound(dispersion)}"
-            factor += " or more"
-        effect = f"Standard errors are too small, by a factor of {factor}; {remedy}."
-        if design.schema.has_groups:
-            effect = "The robust standard errors allow for that."
-        yield f"Overdispersion: the counts vary {times} times as much as the Poisson model assumes. {effect}"
-    elif design._limits_residuals and not design.schema.has_groups:
-        yield (
-            f"The dispersion of {_format_lower_bound(dispersion)} is a lower bound, as always at sites with rules: it"
-            " can miss events of a few people with tiny expected counts. Standard errors assume a dispersion of 1;"
-            f" {remedy}."
         )

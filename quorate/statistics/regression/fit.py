@@ -189,6 +189,13 @@ def _read_count(moments: Arrays, name: str) -> int:
     return round(float(moments["counts"][COUNTS.index(name)]))
 
 
+def has_unknown_origin(design: Design, moments: Arrays) -> bool:
+    """Return whether a person's rows in Cox regression may be successive periods, or all begin at time 0."""
+    if design.family != "cox" or design.schema.entry is not None or design.settings.from_time_zero:
+        return False
+    return _read_count(moments, "people") < round(float(moments["products"][0, 0]))
+
+
 def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int) -> dict[int, Problem]:
     """Return the problem of each model that can be fitted, by its index."""
     moments, schema, width = first.total, design.schema, design.width + 1
@@ -202,6 +209,14 @@ def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int
         if schema.time is None:
             hint += ', or write family = "linear"'
         raise DataError(f"`{schema.target.name}` has negative values, but Poisson regression needs counts", hint)
+    if has_unknown_origin(design, moments) and not design.settings.before_0_10:
+        hint = 'if they are successive periods, name their start as entry = "..." in [task]'
+        if schema._planned is not None:
+            hint = "if they are successive periods, write Surv(start, stop, event) in `formula` and in `outcomes`"
+        raise DataError(
+            "some people or groups have several rows, and Cox regression must know from when each row is at risk",
+            f"{hint}; if all are at risk from time 0, as two eyes are, write from_time_zero = true in [program]",
+        )
     problems = dict[int, Problem]()
     for model in range(len(models)):
         products = _unpack_products(moments["products"][model], width)

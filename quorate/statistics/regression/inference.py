@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.special import chdtrc, ndtr, ndtri, stdtr, stdtrit
+from scipy.special import ndtr, ndtri, stdtr, stdtrit
 
-from quorate.statistics.inputs.design import Design
+from quorate.statistics.regression.few_groups import is_corrected
 from quorate.statistics.regression.fit import Fit
 from quorate.statistics.regression.newton import invert_information
 from quorate.statistics.regression.problem import Problem
@@ -32,10 +32,11 @@ class Inference:
 
     Args:
         estimates: The coefficients (k,) in the columns' own units.
-        std_errors: Their standard errors (k,); None if the rows don't determine them.
+        std_errors: Their standard errors (k,); None if the rows don't determine them, and 0 for a term that one
+            group alone determines.
         is_infinite: Whether the likelihood has no maximum at a finite value of each coefficient (k,).
         residual_df: The residual degrees of freedom.
-        uses_t: Whether intervals are Student's, and not normal ones.
+        t_df: The degrees of freedom of Student's intervals; None for normal ones.
         dispersion: Pearson's chi-squared per degree of freedom, in Poisson regression.
     """
 
@@ -43,7 +44,7 @@ class Inference:
     std_errors: Floats | None
     is_infinite: NDArray[np.bool_]
     residual_df: float
-    uses_t: bool
+    t_df: float | None
     log_likelihood: float
     dispersion: float | None
     _covariance: Floats | None = None
@@ -56,8 +57,8 @@ class Inference:
             return {"estimate": estimate}
         error = float(self.std_errors[place])
         ratio = -abs(estimate) / error
-        half = error * float(stdtrit(self.residual_df, 0.975) if self.uses_t else ndtri(0.975))
-        p_value = 2 * float(stdtr(self.residual_df, ratio) if self.uses_t else ndtr(ratio))
+        half = error * float(ndtri(0.975) if self.t_df is None else stdtrit(self.t_df, 0.975))
+        p_value = 2 * float(ndtr(ratio) if self.t_df is None else stdtr(self.t_df, ratio))
         interval = {"lower": estimate - half, "upper": estimate + half}
         return {"estimate": estimate, "std_error": error, **interval, "p_value": p_value}
 
@@ -82,32 +83,52 @@ def infer(fit: Fit) -> Inference:
         objective += float(fit.moments["saturated"][0])
         dispersion = float(fit.last["pearson"][0]) / residual_df if residual_df >= 1 else None
 
-    if design.schema.has_groups:
-        groups, scores = fit.count("people"), unpack(fit.last["scores"], design.width)
-        is_known = is_known and groups > 1 and residual_df > 1e-6
-        covariance = covariance @ scores[np.ix_(problem.columns, problem.columns)] @ covariance
-        if is_known and design.family != "cox":
-            covariance *= groups / (groups - 1) * (rows - 1) / residual_df
-    else:
+    t_df = residual_df if design.family == "linear" else None
+    if not design.schema.has_groups:
         covariance *= variance
+    elif is_known and residual_df > 1e-6 and (robust := _estimate_robustly(fit, covariance, residual_df)):
+        covariance, t_df = robust
+    else:
+        is_known = False
 
     units = _convert_units(problem)
     estimates = units @ fit.model.coefficients[problem.columns] + design.target_center * (problem.columns == 0)
     std_errors = np.sqrt(np.maximum(((units @ covariance) * units).sum(axis=1), 0.0)) if is_known else None
+    if std_errors is not None and "alone" in fit.last:
+        root = units @ fit.last["root"][problem.columns]
+        of_one_group = ((root @ unpack(fit.last["alone"], design.width)) * root).sum(axis=1)
+        std_errors[of_one_group > _INVOLVED * (root**2).sum(axis=1)] = 0.0
     is_infinite = ((units @ flat) ** 2).sum(axis=1) > _INVOLVED * ((units @ problem.whitening.T) ** 2).sum(axis=1)
     is_infinite |= state.status == "separated"
-    uses_t = design.family == "linear" and not design.schema.has_groups
     return Inference(
-        estimates, std_errors, is_infinite, residual_df, uses_t, objective, dispersion, covariance if is_known else None
+        estimates, std_errors, is_infinite, residual_df, t_df, objective, dispersion, covariance if is_known else None
     )
 
 
-def _is_overdispersed(design: Design, inference: Inference) -> bool:
-    """Return whether counts vary clearly more than a Poisson model assumes."""
-    dispersion = inference.dispersion
-    if dispersion is None or design.schema.event is not None:  # with an event, it reflects the short times alone
-        return False
-    return dispersion > 1.1 and bool(chdtrc(inference.residual_df, dispersion * inference.residual_df) < 0.01)
+def _estimate_robustly(fit: Fit, inverse: Floats, residual_df: float) -> tuple[Floats, float | None] | None:
+    """Return the cluster-robust covariance (k, k) and `Inference.t_df`; None if there are too few groups.
+
+    Args:
+        inverse: The inverse (k, k) of the information.
+    """
+    problem = fit.model.problem
+    design = problem.design
+    groups = fit.count("people")
+    if groups < 2:
+        return None
+    if "steps" in fit.last:
+        root = fit.last["root"][problem.columns]
+        return (groups - 1) / groups * root @ unpack(fit.last["steps"], design.width) @ root.T, groups - 1
+    scores = unpack(fit.last["scores"], design.width)[np.ix_(problem.columns, problem.columns)]
+    sandwich = inverse @ scores @ inverse
+    if is_corrected(
+        fit
+    ):  # without the jackknife, each term is taken to cost a whole group, which errs on the safe side
+        df = groups - (problem.rows - residual_df)
+        return (groups / df * sandwich, df) if df >= 1 else None
+    if design.family == "cox":
+        return sandwich, None
+    return groups / (groups - 1) * (problem.rows - 1) / residual_df * sandwich, None
 
 
 def _convert_units(problem: Problem) -> Floats:

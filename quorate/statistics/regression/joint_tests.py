@@ -48,8 +48,10 @@ def list_joint_tests(fit: Fit, inference: Inference) -> Iterator[HypothesisTest]
         value = compute_chi_square(state.coefficients, inference._covariance, places)
         if df < 2 or value is None or inference.is_infinite[places].any():
             continue
-        if inference.uses_t:
-            p_value = float(fdtrc(df, inference.residual_df, value / df))
+        if inference.std_errors is None or not inference.std_errors[places].all():
+            continue
+        if inference.t_df is not None:
+            p_value = float(fdtrc(df, inference.t_df, value / df))
             yield HypothesisTest(test="F", term=term, statistic=value / df, df=df, p_value=p_value)
         else:
             yield HypothesisTest(test="Wald", term=term, statistic=value, df=df, p_value=float(chdtrc(df, value)))

@@ -89,12 +89,17 @@ def advance(problem: Problem, state: State, found: Derivatives) -> State:
 
 def invert_information(problem: Problem, information: Floats) -> tuple[Floats, Floats]:
     """Return the inverse (k, k) of the penalised information, and the directions (k, m) that it leaves out as flat."""
+    root, flat = factor_inverse(problem, information)
+    return root @ root.T, flat
+
+
+def factor_inverse(problem: Problem, information: Floats) -> tuple[Floats, Floats]:
+    """Return the same, with a matrix R (k, k - m) in place of the inverse R R'."""
     curvatures, directions = _decompose(problem, information)
     is_flat = curvatures < _flatness_threshold(problem)
     if is_flat.any():
         is_flat |= curvatures * problem.rows < _UNINFORMED
-    kept = directions[:, ~is_flat]
-    return (kept / curvatures[~is_flat]) @ kept.T, directions[:, is_flat]
+    return directions[:, ~is_flat] / np.sqrt(curvatures[~is_flat]), directions[:, is_flat]
 
 
 def measure_reach(problem: Problem) -> Floats:

@@ -5,13 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 import numpy as np
+from scipy.special import chdtrc
 
 from quorate.statistics import Procedure, Query, Statistic
 from quorate.statistics.base import Renamed, add_prefix
 from quorate.statistics.inputs.design import Design, build_design
 from quorate.statistics.inputs.models import Models
+from quorate.statistics.regression.few_groups import JackknifeSums, add_jackknife
 from quorate.statistics.regression.fit import Fit, FittedModel, build_statistics, fit_regression
-from quorate.statistics.regression.inference import _is_overdispersed, infer
+from quorate.statistics.regression.inference import infer
 from quorate.statistics.regression.site_sums import NewtonSums
 
 _CLUSTERED = "clustered."
@@ -19,7 +21,7 @@ _CLUSTERED = "clustered."
 
 def build_refit_statistics(design: Design, is_unadjusted: bool) -> list[Statistic]:
     """Return the statistics of `add_robust_sums`, and if wanted of `fit_unadjusted`."""
-    found: list[Statistic] = [Renamed(_GroupScores(_with_groups(design), Models()), _CLUSTERED)]
+    found: list[Statistic] = [Renamed(_GroupScores(_with_groups(design), Models()), _CLUSTERED), JackknifeSums(design)]
     for prefix, alone in _list_unadjusted(design).items() if is_unadjusted else ():
         own = [*build_statistics(alone, Models()), *build_refit_statistics(alone, False)]
         found += [Renamed(each, prefix) for each in own]
@@ -39,14 +41,19 @@ def _with_groups(design: Design) -> Design:
 def needs_robust_errors(fit: Fit) -> bool:
     """Return whether a fit gets robust standard errors even if everybody has one row.
 
-    Within a plan, overdispersed counts get them by default. Such a study can't name a `group`.
+    Poisson regression gets them by default. Counts usually vary more than it assumes, and binary outcomes less, and a
+    test of that would miss it in small studies.
     """
     design = fit.model.problem.design
     if design.settings.robust is not None:
         return design.settings.robust
-    if design.schema._planned is None or fit.model.state.status != "converged":
+    if not design.settings.before_0_10:
+        return design.family == "poisson"
+    if design.schema._planned is None or design.schema.event is not None or fit.model.state.status != "converged":
         return False
-    return _is_overdispersed(design, infer(fit))
+    found = infer(fit)
+    dispersion = found.dispersion or 0.0
+    return dispersion > 1.1 and bool(chdtrc(found.residual_df, dispersion * found.residual_df) < 0.01)
 
 
 def add_robust_sums(fit: Fit, is_wanted: bool) -> Procedure[Fit]:
@@ -57,12 +64,12 @@ def add_robust_sums(fit: Fit, is_wanted: bool) -> Procedure[Fit]:
         # Like the sites' rule `person`, that of a plan changes no interval by itself if everybody has one row.
         design = replace(problem.design, schema=replace(problem.design.schema, has_groups=False))
         return replace(fit, model=FittedModel(replace(problem, design=design), state))
-    if problem.design.schema.has_groups or not is_needed or state.accepted is None:
-        return fit
-    arguments = {"coefficients": problem.expand(state.accepted)[None], "is_wanted": np.ones(1)}
-    total = (yield Query(_CLUSTERED + NewtonSums.name, arguments)).total
-    model = FittedModel(replace(problem, design=_with_groups(problem.design)), state)
-    return replace(fit, model=model, last={**fit.last, "scores": total["scores"]})
+    if is_needed and not problem.design.schema.has_groups and state.accepted is not None:
+        arguments = {"coefficients": problem.expand(state.accepted)[None], "is_wanted": np.ones(1)}
+        total = (yield Query(_CLUSTERED + NewtonSums.name, arguments)).total
+        model = FittedModel(replace(problem, design=_with_groups(problem.design)), state)
+        fit = replace(fit, model=model, last={**fit.last, "scores": total["scores"]})
+    return (yield from add_jackknife(fit))
 
 
 def _list_unadjusted(design: Design) -> dict[str, Design]:

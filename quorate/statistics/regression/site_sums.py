@@ -15,6 +15,7 @@ from quorate.statistics.disclosure.answers.model_rows import ModelRows, ModelVie
 from quorate.statistics.inputs.design import Design
 from quorate.statistics.inputs.models import Models
 from quorate.statistics.regression.likelihoods import Derivatives, differentiate_cox, differentiate_glm
+from quorate.tasks.people.counting import Mask
 from quorate.tasks.records import Floats
 
 COUNTS = ("rows", "test_rows", "people", "negative_times", "zero_times", "negative_counts", "fractions")
@@ -155,7 +156,8 @@ class NewtonSums(_PerModelStatistic, GatedStatistic[ModelRows]):
         """Compute a site's log-likelihood, gradient and information matrix for each wanted model."""
         summed = {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
         for model in data.etas:
-            found = self._differentiate(data, model, model == 0 and "scores" in summed)
+            with_scores = model == 0 and "scores" in summed
+            found = differentiate_rows(self.design, data, data.selections[model], data.etas[model], with_scores)
             summed["objective"][model] = found.objective
             summed["gradient"][model] = found.gradient
             summed["information"][model] = pack(found.information)
@@ -168,19 +170,19 @@ class NewtonSums(_PerModelStatistic, GatedStatistic[ModelRows]):
                 summed["pearson"][0] = found.pearson
         return Contribution(summed, {}, data.people)
 
-    def _differentiate(self, data: ModelRows, model: int, with_scores: bool) -> Derivatives:
-        """Return the log-likelihood of a model's rows, and its derivatives."""
-        design = self.design
-        rows = data.selections[model]
-        x = data.x if rows.all() else data.x[rows]
-        y = data.y[rows]
-        eta = data.etas[model]
-        if design.family == "cox":
-            time = data.records.time[rows]
-            return differentiate_cox(x, y, time, eta, design.settings.ties, with_scores, data.records.entry[rows])
-        if design.family == "poisson":
-            y = np.maximum(y, 0.0)
-        return differentiate_glm(design.family, x, y, eta, with_scores, data.least_mean)
+
+def differentiate_rows(
+    design: Design, data: ModelRows, rows: Mask, eta: Floats, with_scores: bool = False
+) -> Derivatives:
+    """Return the log-likelihood of some rows, and its derivatives, given the linear predictor of these rows."""
+    x = data.x if rows.all() else data.x[rows]
+    y = data.y[rows]
+    if design.family == "cox":
+        time = data.records.time[rows]
+        return differentiate_cox(x, y, time, eta, design.settings.ties, with_scores, data.records.entry[rows])
+    if design.family == "poisson":
+        y = np.maximum(y, 0.0)
+    return differentiate_glm(design.family, x, y, eta, with_scores, data.least_mean)
 
 
 def _gram_matrix(columns: Floats) -> Floats:

@@ -47,7 +47,7 @@ def summarize_fit(fit: Fit, sites: Mapping[int, str], min_cell: int = 5) -> Regr
         dispersion_is_lower_bound=problem.design._limits_residuals,
         iterations=fit.rounds,
         converged=fit.model.state.status == "converged",
-        method=_describe_method(problem.design, inference, fit.count("people") < problem.rows),
+        method=_describe_method(fit, inference),
         warnings=tuple(collect_warnings(fit, inference, labels, min_cell)),
         tests=tuple(list_joint_tests(fit, inference)),
     )
@@ -95,8 +95,10 @@ def _list_coefficients(fit: Fit, inference: Inference, labels: Labels, min_cell:
             values = inference.wald_test(places[column])
             if design.settings.ridge:
                 values["p_value"] = None
+            if inference.std_errors is not None and "alone" in fit.last and "std_error" not in values:
+                values["note"] = "no interval: rests on one group"
             if term.kind == "number" and design.schema.predictors[term.predictor].is_date:
-                values["note"] = "per day"
+                values.setdefault("note", "per day")
         recoded = _describe_recoding(design, column, labels)
         if recoded and (left_out is not None or "note" not in values):
             values["note"] = recoded
@@ -148,8 +150,9 @@ def _describe_changes(design: Design) -> Iterator[str]:
         yield "Categories that are too rare to be named, if any, were counted with another one."
 
 
-def _describe_method(design: Design, inference: Inference, has_clusters: bool) -> str:
+def _describe_method(fit: Fit, inference: Inference) -> str:
     """Return sentences on the model, the fitting and the intervals, for a paper's methods section."""
+    design = fit.model.problem.design
     settings, model = design.settings, describe_model(design)
     sentences = [f"{model[0].upper()}{model[1:]}, on complete cases."]
     if design.schema._formula is not None:
@@ -182,11 +185,20 @@ def _describe_method(design: Design, inference: Inference, has_clusters: bool) -
         )
     if design.schema.has_groups:
         around = "describe the variability of the shrunken estimates" if settings.ridge else "are 95 % Wald intervals"
+        has_clusters = fit.count("people") < fit.model.problem.rows
         kind = "cluster-robust by group" if has_clusters else "robust (sandwich estimator)"
         sentences.append(f"Standard errors are {kind}, and the intervals {around}.")
+        if inference.t_df is not None and inference.std_errors is not None:
+            correction = (
+                "the one-step jackknife (CR3)" if "steps" in fit.last else "the factor groups / (groups - terms)"
+            )
+            sentences.append(
+                f"The variances have a small-sample correction, {correction}, and intervals and p-values are from the t"
+                f" distribution with {inference.t_df:.0f} degrees of freedom."
+            )
     elif settings.ridge:
         sentences.append("They are 95 % credible intervals under the normal prior that corresponds to the penalty.")
-    elif inference.uses_t:
+    elif inference.t_df is not None:
         sentences.append("The 95 % confidence intervals and p-values are from the t distribution.")
     else:
         sentences.append("The 95 % confidence intervals and p-values are Wald's.")
@@ -198,6 +210,8 @@ def _describe_method(design: Design, inference: Inference, has_clusters: bool) -
         )
     elif inference.dispersion is not None:
         sentences.append(f"Pearson's chi-squared per degree of freedom is {inference.dispersion:.2f}.")
+    if design.family == "poisson" and not design.schema.has_groups:
+        sentences.append("The standard errors assume that the variance of a count equals its mean.")
     return " ".join(sentences)
 
 

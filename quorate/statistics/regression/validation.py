@@ -11,6 +11,7 @@ from scipy.special import expit
 from quorate.core.errors import DataError
 from quorate.statistics import Arrays, Procedure, Shapes, Site, Statistic, evaluation, run_locally
 from quorate.statistics.disclosure.answers.model_rows import limit_coefficients
+from quorate.statistics.evaluation.site_mean import average_site_aucs
 from quorate.statistics.folds import assign_folds
 from quorate.statistics.inputs.design import Design, Family
 from quorate.statistics.inputs.models import Models
@@ -174,6 +175,8 @@ def validate(scheme: Scheme, fit: Fit) -> Procedure[Validation]:
         threshold=design.schema.threshold,
         folds=folds,
     )
+    if not design.settings.before_0_10:
+        found = average_site_aucs(found)
     if _compares_with_own_models(scheme):
         found = yield from evaluation.evaluate_gains(scheme.name, arguments, found, outcome)
     method = " ".join([found.method, *_describe_scheme(scheme)])

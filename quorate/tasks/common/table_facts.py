@@ -23,7 +23,6 @@ class TableFacts:
         has_listed: Whether each row has each value (n, v) that criteria list; always for excluded numbers.
         outcome: The number or class (n,) of selected rows, before `event` merges classes; NaN if missing.
         lacks_group: Whether the recipe's `group` (n,) is blank.
-        repeats_id: Whether a selected row (n,) repeats a value that seems to identify people, without a `group`.
         units: The units that cells name, by owner and column.
         is_compared: Whether the site lets its columns be compared with other sites'.
     """
@@ -36,7 +35,6 @@ class TableFacts:
     has_listed: NDArray[np.bool_]
     outcome: NDArray[np.float64]
     lacks_group: NDArray[np.bool_]
-    repeats_id: NDArray[np.bool_]
     units: Mapping[int, Mapping[str, str]]
     is_compared: bool = True
 

@@ -6,13 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
-import polars as pl
 
 from quorate.tasks.columns.conditions import Condition, apply_conditions
 from quorate.tasks.columns.encoding import Feature, format_value, original_values
 from quorate.tasks.common.table_facts import TableFacts
 from quorate.tasks.data_gate import get_gate
-from quorate.tasks.tabular.people import _list_id_columns, _read_groups
+from quorate.tasks.tabular.people import _read_groups
 from quorate.tasks.tabular.selection import Roles, Selection
 
 _MOST_LISTED = 50
@@ -37,12 +36,8 @@ def split_lists(conditions: Sequence[Condition]) -> list[Condition]:
     return [replace(each, values=(value,)) for each in lists for value in each.values][:_MOST_LISTED]
 
 
-def collect_facts(rows: Selection, roles: Roles, target: Feature, has_people: bool) -> TableFacts:
-    """Return the facts about the table from which the rows were selected.
-
-    Args:
-        has_people: Whether the recipe or a site's rules say which rows belong to one person.
-    """
+def collect_facts(rows: Selection, roles: Roles, target: Feature) -> TableFacts:
+    """Return the facts about the table from which the rows were selected."""
     whole = rows._before_filter or rows
     names = [column for column, _ in describe_criteria(roles.conditions)]
     removed_by = np.full(len(whole), -1)
@@ -77,12 +72,4 @@ def collect_facts(rows: Selection, roles: Roles, target: Feature, has_people: bo
         lacks_group[is_selected] = rows.columns[roles.group].values.is_null().to_numpy()
     elif roles.group:
         lacks_group = is_selected & (person < 0)
-    repeats_id = np.zeros(len(whole), dtype=bool)
-    for column, least in [] if has_people else _list_id_columns(rows, roles):
-        cells = pl.DataFrame({"owner": rows.owner, "id": column.values}).to_struct()
-        repeats = (~cells.is_first_distinct() & column.values.is_not_null()).to_numpy()
-        if repeats.sum() >= least:
-            repeats_id[is_selected] |= repeats
-    return TableFacts(
-        whole.owner, origin, person, removed_by, criteria, has_listed, outcome, lacks_group, repeats_id, rows._units
-    )
+    return TableFacts(whole.owner, origin, person, removed_by, criteria, has_listed, outcome, lacks_group, rows._units)

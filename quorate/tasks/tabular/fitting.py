@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
@@ -91,6 +92,18 @@ def describe_target(column: Column, target: Feature) -> list[str]:
         setting = setting_hint('kind = "category"', column.name, "site.toml")
         return [f"`{column.name}`: read as numbers; if they are the codes of classes, {setting}"]
     return []
+
+
+def holds_counts(rows: Selection, target: str) -> bool:
+    """Return whether a target has whole numbers that pile up at their floor of 0, as numbers of visits do.
+
+    Their skewness then exceeds three standard errors of that of normal data. A site with rules judges its whole table.
+    """
+    column = (rows.unfiltered or rows.columns)[target]
+    values = column.values.drop_nulls()
+    if column.kind != "number" or values.min() != 0 or not (values == values.floor()).all():
+        return False
+    return (values.skew() or 0.0) > 3 * math.sqrt(6 / len(values))
 
 
 def summarize(rows: Selection, roles: Roles, features: Sequence[Feature], without_target: int) -> list[str]:

@@ -147,7 +147,7 @@ def load_table(
         rows.not_selected,
         splitter,
         [*notes, *summarize(rows, roles, features, len(rows) - len(whole.rows))],
-        collect_facts(rows, roles, target, whole.person is not None) if is_linear else None,
+        collect_facts(rows, roles, target) if is_linear else None,
     )
 
 

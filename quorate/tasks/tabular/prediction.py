@@ -48,8 +48,16 @@ class TableReader(Preprocessing):
 
     def __call__(self, path: Path) -> NewRows:
         """Read a table of new rows, and encode the rows as inputs of the trained model, with notes for the user."""
+        read = self._open(path)
+        with self.source.reading():
+            found = encode_new_rows(read, self.features, self.roles, self._ranges)
+            notes = [*found.notes, *self._note_rows_outside_conditions(read), *self.warnings]
+        return self.describe_outputs(found._replace(notes=notes))
+
+    def _open(self, path: Path) -> Callable[..., Rows]:
+        """Return a function that reads a table of new rows, given the argument `needed` of `read_rows`."""
         source = self.source
-        read = partial(
+        return partial(
             read_rows,
             path.parent,
             path.name,
@@ -61,10 +69,6 @@ class TableReader(Preprocessing):
             keeps_codes=not source.is_old,
             _trained=self._trained,
         )
-        with source.reading():
-            found = encode_new_rows(read, self.features, self.roles, self._ranges)
-            notes = [*found.notes, *self._note_rows_outside_conditions(read), *self.warnings]
-        return self.describe_outputs(found._replace(notes=notes))
 
     def describe_inputs(self) -> list[str]:
         """Name the columns."""

@@ -12,7 +12,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from quorate.core.errors import DataError
 from quorate.tasks import Data, Task
+from quorate.tasks.columns.earlier_runs import began_before_0_10
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.formula.matrix import Matrix
 from quorate.tasks.tabular.formula_inputs import require_finite
@@ -55,14 +57,29 @@ class RegressionReader(TableReader):
     has_classes: bool = True
     _matrix: Matrix | None = None
     _outputs: Sequence[str] = ()
+    _has_site_effects: bool = False
 
     def __call__(self, path: Path) -> NewRows:
         """Read new rows for prediction, and add the regression's notes."""
         found = super().__call__(path)
+        if self._has_site_effects and self.roles.owner:
+            self._require_unknown_sites(path)
         if self._matrix is not None:
             columns = restore_columns(self._matrix, self.features[:-1], found.x)
             require_finite(self._matrix.formula.atoms, columns, "correct these rows, or leave their cells empty")
         return found._replace(notes=[*found.notes, *self._describe_missing(found.x), *self.notes])
+
+    def _require_unknown_sites(self, path: Path) -> None:
+        """Raise `DataError` if new rows name their site, whose intercept the model does not have."""
+        owner = self.roles.owner
+        with self.source.reading():
+            if began_before_0_10() or not self._open(path)(needed={}).columns.has(owner):
+                return
+        raise DataError(
+            f"the new rows name their site in `{owner}`, but a model with `site_effects` predicts for the average site",
+            f"remove `{owner}` from the new rows to accept that; or fit a model with a copy of `{owner}` as a predictor"
+            " in place of `site_effects`",
+        )
 
     def describe_inputs(self) -> list[str]:
         """Add what the predictions mean."""
@@ -87,7 +104,9 @@ class RegressionReader(TableReader):
         return notes
 
 
-def adapt_task(task: Task, family: str, notes: Sequence[str], _risk_at: Sequence[float] = ()) -> Task:
+def adapt_task(
+    task: Task, family: str, notes: Sequence[str], _risk_at: Sequence[float] = (), _has_site_effects: bool = False
+) -> Task:
     """Return a table's task with the model for a regression family; most linear and logistic ones keep the table's own.
 
     Args:
@@ -101,6 +120,7 @@ def adapt_task(task: Task, family: str, notes: Sequence[str], _risk_at: Sequence
     schema = task.records.schema
     matrix = None if schema._formula is None else Matrix(schema._formula, schema.predictors)
     settings |= {"notes": notes, "_matrix": matrix, "_outputs": [f"risk_{each:g}" for each in _risk_at]}
+    settings["_has_site_effects"] = _has_site_effects
     task = replace(task, read_rows=RegressionReader(**settings, has_classes=family == "logistic"))
     predicts_target = family == "logistic" or (family == "linear" and not reader.features[-1].categories)
     model: Callable[[], nn.Module]

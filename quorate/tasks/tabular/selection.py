@@ -52,6 +52,7 @@ class Roles:
     event: str | int | bool | None = None
     _formula: Formula | None = None
     _planned: PlannedStudy | None = None
+    _are_independent: bool = False
 
     @property
     def _design(self) -> Formula | None:

@@ -12,7 +12,8 @@ from quorate.tasks.columns.encoding import Feature, targets
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.stratified import Splitter
 from quorate.tasks.records import Integers
-from quorate.tasks.tabular.people import number_people, warn_of_repeated_ids
+from quorate.tasks.tabular.people import number_people
+from quorate.tasks.tabular.repeated_ids import require_known_people
 from quorate.tasks.tabular.selection import Roles, Selection
 
 
@@ -47,7 +48,7 @@ def find_parts(
         is_old: Whether only the recipe's `group` tells people apart, and not a site's rules.
 
     Raises:
-        DataError: If no row has a target, or all people of the test files are in `file`.
+        DataError: If no row has a target, all people of the test files are in `file`, or ids repeat without a `group`.
     """
     same_owners = tested is None or (
         bool(tested.owner_names) == bool(rows.owner_names)
@@ -57,7 +58,7 @@ def find_parts(
     if roles.group or not is_old:
         person, notes = number_people(both, roles, separate_owners and same_owners)
     if person is None:
-        notes += warn_of_repeated_ids(rows, tested, roles)
+        notes += require_known_people(rows, tested, roles)
     whole = _rows_with_target(rows, target, None if person is None else person[: len(rows)])
     if not len(whole.rows):
         raise DataError(f"no row has a value of `{target.name}`", "name another `target`")

@@ -91,7 +91,12 @@ class Generated:
         task = {"formula": f"{self.left} ~ {self.right}{offset}", **({"group": "patient"} if self.is_clustered else {})}
         if self.family == "cox":
             study["curves_by"] = "arm"
-        return {"task": task, "program": {"family": self.family, "ties": self.ties}, "study": study}
+        program = {"family": self.family, "ties": self.ties}
+        if self.is_clustered or self.family == "poisson":  # the sandwich estimator of statsmodels has no correction
+            program["small_sample_correction"] = False
+        if self.is_clustered and self.left.startswith("Surv(stop"):
+            program["from_time_zero"] = True
+        return {"task": task, "program": program, "study": study}
 
     def build_matrix(self):
         return patsy.dmatrix(self.right, self.rows, FUNCTIONS, return_type="dataframe")
@@ -101,7 +106,8 @@ class Generated:
         x = self.build_matrix()
         rows = self.rows.loc[x.index]
         offset = np.log(rows.years.to_numpy()) * self.has_offset
-        options = {"cov_type": "cluster", "cov_kwds": {"groups": rows.patient}} if self.is_clustered else {}
+        is_robust = self.is_clustered or self.family == "poisson"
+        options = {"cov_type": "cluster", "cov_kwds": {"groups": rows.patient}} if is_robust else {}
         scales = x.std().where(x.std() > 0, 1.0)
         x = x / scales
         if self.family == "cox":

@@ -58,7 +58,6 @@ FAULTS += [
     ("linear", "age", "leak", lambda values, rows: rows.y * 3 + values / 100),
     ("grouped", "patient", "blank groups", replace_some(np.nan, 2)),
     ("grouped", "patient", "overlaps", lambda values, rows: values // 2 * 2),
-    ("linear", "patient", "repeated ids", lambda values, rows: values // 2),
     ("linear", "patient", "duplicates", None),
 ]
 
@@ -99,7 +98,7 @@ def test_a_fault_has_the_same_warning_however_the_study_runs(fault, tmp_path):
     tables = {"task": RECIPES[recipe] | {"rows": CRITERIA}, "study": {"describe": False}}
     found = list_findings(ways.simulate(tmp_path / "simulated", rows, tables))
     kind = "no outcome" if (column, kind) == ("y", "missing") else kind
-    assert _TEXTS[kind].format(column=column, where="at site `site-2`", person="`group` in [task]") in found
+    assert _TEXTS[kind].format(column=column, where="at site `site-2`") in found
     assert all("at site `site-2`" in each for each in found)
     assert list_findings(ways.attend(tmp_path / "masked", rows, tables, private_defaults=True)) == found
     if ALL_CASES or kind == "smaller":

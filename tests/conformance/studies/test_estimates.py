@@ -52,7 +52,8 @@ def test_estimates_errors_tests_and_predictions_equal_statsmodels(seed, tmp_path
 def test_sites_with_rules_answer_all_tables_and_cluster_by_their_rule_person(tmp_path):
     rows = make_rows(0, "cox", SIZES, repeats=2, has_entry=True)
     case = Generated(rows, "cox", "Surv(start, stop, y)", "rcs(age, knots=[45, 60, 75]) + arm + sex + arm:sex")
-    recipe = case.build_recipe(unadjusted=True, risk_at=[365], describe_by="arm", medians=["age"], folds=2)
+    recipe = case.build_recipe(unadjusted=True, risk_at=[180, 365], describe_by="arm", medians=["age"], folds=2)
+    recipe["program"]["risk_from"] = 180
     study = ways.attend(tmp_path, rows, recipe, person="patient")
     case = replace(case, is_clustered=True)
     assert_estimates(study.regression.coefficients, case.fit()[0])

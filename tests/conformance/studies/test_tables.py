@@ -8,6 +8,7 @@ import pytest
 from statsmodels.duration.survfunc import SurvfuncRight, survdiff
 
 import quorate
+from quorate.core.errors import RunError
 from tests.conformance.studies import ways
 from tests.conformance.studies.generated import make_rows
 
@@ -82,8 +83,9 @@ def test_approximate_results_are_as_close_as_the_manual_says(tmp_path):
     for seed in range(20 if os.environ.get("QUORATE_ALL_CASES") else 1):
         rows = make_rows(seed, "cox", [150] * 3, has_entry=True)
         rows[["start", "stop"]] += np.random.default_rng(seed).random((len(rows), 2))
-        study = {"medians": ["weight"], "risk_at": [250, 500]}
-        tables = {"task": {"formula": "Surv(start, stop, y) ~ weight + arm"}, "study": study}
+        study = {"medians": ["weight"], "risk_at": [90, 250, 500]}
+        task = {"formula": "Surv(start, stop, y) ~ weight + arm"}
+        tables = {"task": task, "program": {"risk_from": 90}, "study": study}
         exact = ways.simulate(tmp_path / f"exact-{seed}", rows, tables)
         coarse = ways.attend(tmp_path / f"coarse-{seed}", rows, tables)
         of_quartiles, of_risks, of_curves = errors.values()
@@ -111,13 +113,20 @@ def test_a_single_time_has_the_estimate_of_the_whole_curve(tmp_path):
     assert curve.survival[1].value == pytest.approx(expected.surv_prob[expected.surv_times <= 800][-1], abs=0.003)
 
 
-def test_a_site_that_follows_nobody_yet_has_no_risk_of_zero(tmp_path):
+def test_risks_with_late_entry_count_from_a_time_that_the_recipe_names(tmp_path):
     rows = make_rows(0, "cox", SIZES, has_entry=True)
     rows.loc[rows.site == 1, ["start", "stop"]] += 300
-    tables = {"task": {"formula": "Surv(start, stop, y) ~ arm"}, "study": {"risk_at": [200, 600]}}
-    regression = ways.simulate(tmp_path, rows, tables).regression
+    tables = {"task": {"formula": "Surv(start, stop, y) ~ arm"}, "study": {"risk_at": [400, 600]}}
+    with pytest.raises(RunError, match="risk_from = "):
+        ways.simulate(tmp_path / "refused", rows, tables)
+    regression = ways.simulate(tmp_path, rows, tables | {"program": {"risk_from": 400}}).regression
+    rows["weight"] = np.exp(regression.coefficients[0].estimate * (rows.arm == "drug"))
+    hazard = 0.0
+    for _, own in rows.groupby("site"):
+        for time in own.query("y == 1 and 400 < stop <= 600").stop:
+            hazard += len(own) / len(rows) / own.weight[(own.start < time) & (time <= own.stop)].sum()
     assert {each.time for each in regression.risks} == {600}
-    assert "before a site's first entry" in " ".join(regression.warnings)
+    assert regression.risks[0].risk.value == pytest.approx(-np.expm1(-hazard), abs=0.001)
 
 
 def test_the_cohort_of_a_trained_model_has_the_log_rank_test_of_all_follow_up(tmp_path):

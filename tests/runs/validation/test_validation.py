@@ -90,7 +90,11 @@ def test_the_measures_are_those_of_a_plain_loop_and_the_model_keeps_its_bits(tmp
         else:
             risks = outputs.softmax(dim=1)[:, 1]
             assert measures["brier"].value == pytest.approx(brier_score_loss(y, risks), abs=1e-5)
-            assert measures["auc"].value == pytest.approx(roc_auc_score(y, risks), abs=2e-3)
+            if validation.design == "cross_validation":
+                assert measures["auc"].value == pytest.approx(roc_auc_score(y, risks), abs=2e-3)
+            else:  # small sites' AUCs are rounded
+                by_site = [roc_auc_score(y[parts == each], risks[parts == each]) for each in parts.unique()]
+                assert measures["auc"].value == pytest.approx(np.mean(by_site), abs=5e-3)
 
 
 @pytest.mark.integration
@@ -107,10 +111,10 @@ def test_repeated_rows_of_patients_with_random_outcomes_have_no_auc_above_chance
         run(make_recipe(tmp_path, workers=2, program={"rounds": 1, "epochs": 10}, **tables), tmp_path / name, tmp_path)
         return read_study(tmp_path / name).validations[0].pooled.measures["auc"]
 
-    auc = measure("groups", group="patient")
+    auc = measure("groups")
     assert auc.lower < 0.4 < 0.5 < auc.upper
-    if ALL_CASES:  # the same rows without `group` seem to have a signal
-        assert measure("rows", predictors=[f"x{each}" for each in range(40)]).lower > 0.75
+    if ALL_CASES:  # the same rows without their ids seem to have a signal
+        assert measure("rows", independent_rows=True, predictors=[f"x{each}" for each in range(40)]).lower > 0.75
 
 
 @pytest.mark.integration

@@ -135,6 +135,8 @@ def fit_with_statsmodels(analysis, table):
     options = {}
     if "group" in analysis.task:
         options = {"cov_type": "cluster", "cov_kwds": {"groups": table[analysis.task["group"]].astype(int)}}
+    elif analysis.family == "poisson":
+        options = {"cov_type": "cluster", "cov_kwds": {"groups": np.arange(len(table))}}
     if analysis.family != "cox":
         x[""] = 1.0
     match analysis.family:

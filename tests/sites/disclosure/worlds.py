@@ -62,6 +62,10 @@ class World:
             study.get("plan", study["study"])["min_cell"] = 1
         if self._person.layout == "spells":  # a site that is told of no person column says that it counts rows
             study["task"]["group"] = "patient"
+        if self._person.rows > 1 and study["program"]["name"] == "regression":  # Cox regression would ask
+            study["program"]["from_time_zero"] = True
+        if study["program"]["name"] == "federated":  # a numeric target needs the choice
+            study["study"].setdefault("true_rows", False)
         text = format_recipe(**study)
         with pytest.MonkeyPatch.context() as patch:
             inputs = record_inputs(patch)

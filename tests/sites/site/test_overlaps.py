@@ -151,7 +151,8 @@ def test_a_trained_model_may_follow_a_regression_with_missing_values(tmp_path):
     federation = Federation(tmp_path, tables)
     assert federation.run(format_recipe({"target": "y"}, {"name": "regression"})).state == "finished"
     program = {"name": "federated", "rounds": 1, "batch": 16}
-    outcome = federation.run(format_recipe({"target": "y"}, program, optimizer={"name": "sgd", "lr": 0.1}))
+    settings = {"optimizer": {"name": "sgd", "lr": 0.1}, "study": {"true_rows": False}}
+    outcome = federation.run(format_recipe({"target": "y"}, program, **settings))
     assert outcome.state == "finished", [place.site.load(outcome.id).details for place in federation.places]
 
 

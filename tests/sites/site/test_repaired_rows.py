@@ -7,6 +7,7 @@ import torch
 
 from quorate.federated.client import make_client
 from quorate.sites.disclosure.training.model_inputs import protect_inputs
+from quorate.sites.home.rules import RuleBroken
 from tests.sites.site.requests import TRUE_ROWS, make_recipe
 from tests.sites.site.ward_site import make_rules
 
@@ -45,8 +46,13 @@ def protect(clients, more=""):
     return protected.training.task, [each.rpartition(": ")[2] for each in log]
 
 
+def test_a_recipe_must_choose_whether_a_numeric_target_loses_its_extremes(clients):
+    with pytest.raises(RuleBroken, match=r"`true_rows = true` .* `true_rows = false`"):
+        protect(clients)
+
+
 def test_rare_jobs_and_extreme_costs_are_replaced_in_all_sets_and_counted(clients):
-    task, log = protect(clients)
+    task, log = protect(clients, "study.true_rows = false")
     for data in (task.train, task.test, task.validation):
         assert data.x.sum(0)[:3].tolist() == [12, 23, 0]
         assert data.y.max() == 2

@@ -110,7 +110,8 @@ class OfTestRows(Parts):
 @pytest.mark.parametrize(("person", "reason"), [("", None), ("patient", Reason.MIN_PEOPLE)])
 def test_people_are_told_apart_by_the_rules_if_the_recipe_counts_rows(query, person, reason):
     write_table(query.ward.place.data, per_person=10)
-    assert query(query.ward.offer(), [1.0], statistic=OfTestRows(), person=person) == [reason]
+    offer = query.ward.offer(task=f"independent_rows = true{FEATURES}")
+    assert query(offer, [1.0], statistic=OfTestRows(), person=person) == [reason]
 
 
 def test_a_site_whose_rows_have_changed_answers_no_further_query(query):

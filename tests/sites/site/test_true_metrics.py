@@ -33,7 +33,8 @@ def test_large_errors_count_or_nothing_is_published(tmp_path, monkeypatch, appro
     for seed, place in enumerate(federation.places, 3):
         (place.data / "test.csv").write_text(draw_table(seed, 2))
     task = {"target": "cost", "model": "linear", "test_file": "test.csv"}
-    text = format_recipe(task, {"name": "federated", "rounds": 1}, optimizer={"name": "sgd", "lr": 0.01})
+    tables = {"optimizer": {"name": "sgd", "lr": 0.01}, "study": {"true_rows": False}}
+    text = format_recipe(task, {"name": "federated", "rounds": 1}, **tables)
     outcome = federation.run(text)
     assert outcome.state == "finished", outcome.why
     if approve == "rules":

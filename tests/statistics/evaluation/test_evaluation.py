@@ -64,6 +64,18 @@ def test_the_pooled_auc_is_that_of_scikit_learn_wherever_the_predictions_lie(kin
         assert not found.warnings
 
 
+@pytest.mark.integration
+def test_the_interval_of_the_auc_allows_for_predictions_that_no_bin_tells_apart():
+    from sklearn.metrics import roc_auc_score
+
+    samples = draw("binary", people=3000)
+    for each in samples:
+        each.predicted[:] = 0.3 + np.arange(3000) % 12 / 50 + 2e-16 * each.target
+    found = evaluate_samples(samples)
+    assert found.pooled.measures["auc"].upper > roc_auc_score(*pool(samples)) > 0.52
+    assert not found.warnings
+
+
 def test_an_ordinary_study_takes_few_queries():
     queries = []
     evaluate_samples(draw("binary"), queries=queries)

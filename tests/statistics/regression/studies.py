@@ -9,12 +9,18 @@ from quorate.statistics import Site, run_locally
 from quorate.statistics.inputs.design import RegressionSettings, build_design
 from quorate.statistics.inputs.models import Models
 from quorate.statistics.regression.fit import build_statistics, fit_regression
+from quorate.statistics.regression.refits import add_robust_sums, build_refit_statistics, needs_robust_errors
 from quorate.statistics.regression.summary import summarize_fit
 from quorate.tasks.records import Records, Schema, Variable
 
 FAMILIES = ("linear", "logistic", "poisson", "cox")
 TRUTH = {"age": 0.03, "year": -0.05, "ward[b]": 0.5, "ward[c]": -0.4}
 NO_OTHER_MODELS = Models()
+
+
+def fit_sites(design, sites, models=NO_OTHER_MODELS):
+    fit = run_locally(fit_regression(design, models), build_statistics(design, models), sites)
+    return run_locally(add_robust_sums(fit, needs_robust_errors(fit)), build_refit_statistics(design, False), sites)
 
 
 @dataclass
@@ -63,7 +69,7 @@ class Table:
 
     def fit(self, models=NO_OTHER_MODELS, **settings):
         design = self.design(**settings)
-        return run_locally(fit_regression(design, models), build_statistics(design, models), self.sites)
+        return fit_sites(design, self.sites, models)
 
     def regress(self, **settings):
         return summarize_fit(self.fit(**settings), dict(enumerate(("north", "south", "west", "east"))))
@@ -73,7 +79,7 @@ class Table:
         age, year, ward = (self.columns[name] for name in ("age", "year", "ward"))
         return np.column_stack([age, year, ward == 1, ward == 2])
 
-    def by_statsmodels(self, x=None, rows=slice(None), ties="efron", **options):
+    def by_statsmodels(self, x=None, rows=slice(None), ties="efron", is_robust=True, **options):
         import statsmodels.api as sm
 
         x, y = (self.matrix() if x is None else x)[rows], self.y[rows]
@@ -85,6 +91,8 @@ class Table:
             return sm.OLS(y, x).fit(**options)
         if self.family == "logistic":
             return sm.Logit(y, x).fit(disp=False, **options)
+        if is_robust and not options:
+            options = {"cov_type": "cluster", "cov_kwds": {"groups": np.arange(len(y))}}  # which is HC1
         return sm.GLM(y, x, sm.families.Poisson(), exposure=self.time[rows]).fit(tol=1e-12, **options)
 
 

@@ -1,7 +1,5 @@
 """What goes wrong in a regression is reported, and the other estimates stay right."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
@@ -20,10 +18,10 @@ def test_a_category_without_events_has_no_estimate_and_the_others_are_those_of_t
     table = simulate(family)
     is_c = table.columns["ward"] == 2
     table.y[is_c] = 0
-    found = table.regress()
+    found = table.regress(robust=False)
     assert notes(found) == {"ward[c]": "separation"}
     assert "No row with `ward[c]` has an event" in find_warning(found, "Quasi-complete separation")
-    assert_equal_fits(found, table.by_statsmodels(table.matrix()[:, :3], ~is_c))
+    assert_equal_fits(found, table.by_statsmodels(table.matrix()[:, :3], ~is_c, is_robust=False))
 
 
 def test_a_separated_reference_leaves_no_estimate_of_its_column():
@@ -106,13 +104,8 @@ def test_a_fit_that_has_not_converged_gives_no_estimates():
     assert find_warning(found, "The fit has not converged in 3 rounds")
 
 
-def test_few_events_and_overdispersion_are_reported():
+def test_few_events_are_reported():
     assert "for 4 terms" in find_warning(simulate("logistic", rows=60).regress(), "There are")
-    table = simulate("poisson", repeats=2)
-    table.person = None
-    found, expected = table.regress(), table.by_statsmodels()
-    assert found.dispersion == pytest.approx(expected.pearson_chi2 / expected.df_resid)
-    assert "Standard errors are too small" in find_warning(found, "Overdispersion")
 
 
 def test_an_exact_fit_has_no_standard_errors():
@@ -122,15 +115,3 @@ def test_an_exact_fit_has_no_standard_errors():
     assert found.coefficients[1].estimate == pytest.approx(2)
     assert set(column(found, "std_error")) == {None}
     assert find_warning(found, "No standard errors")
-
-
-def test_cox_regression_says_that_all_rows_of_a_person_begin_at_time_0():
-    assert "at risk from time 0" in find_warning(simulate("cox", repeats=2).regress(), "Some people")
-    assert not simulate("cox").regress().warnings
-
-
-def test_repeated_people_without_groups_are_reported(monkeypatch):
-    table = simulate("linear", repeats=4)
-    assert not table.regress().warnings
-    monkeypatch.setattr(type(table), "schema", replace(table.schema, has_groups=False))
-    assert "too narrow" in find_warning(table.regress(), "By the sites' rule")

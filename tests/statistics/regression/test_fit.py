@@ -122,6 +122,14 @@ def test_answers_are_finite_for_any_coefficients(family):
         assert all(np.isfinite(each).all() for each in derivatives.compute(table.sites[0], arguments).summed.values())
 
 
+def test_cox_regression_asks_from_when_several_rows_of_a_person_are_at_risk():
+    table = simulate("cox", repeats=2)
+    with pytest.raises(DataError, match=r"entry = .* from_time_zero = true"):
+        table.fit()
+    for settings in ({"from_time_zero": True}, {"before_0_10": True}):
+        np.testing.assert_allclose(column(table.regress(**settings), "estimate"), table.by_statsmodels().params)
+
+
 def test_sums_separate_sites_only_with_site_effects_or_without_a_site():
     table = simulate("logistic")
     cases = [({}, Models(folds=5)), ({"site_effects": True}, Models()), ({}, Models(left_out_sites=3))]

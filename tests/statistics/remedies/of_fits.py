@@ -54,26 +54,11 @@ def _without_separation(goal):
 
 def _list_of_errors():
     robust = estimates(is_robust=True)
-    source = "findings: set `robust = true`"
-    for formula in ("visits ~ age", "visits ~ age + offset(log(dose))"):
-        counts = regress(formula, program={"family": "poisson"})
-        yield Remedy(source, counts, counts.change(program={"robust": True}), robust)
-    declined = counts.plan(person="key").change(program={"robust": False})
-    yield Remedy(source, declined, declined.change(program={"robust": True}), robust)
-    bounded = regress(
-        "calls ~ age", program={"family": "poisson"}, rules={}, rows=ROWS.assign(calls=ROWS.calls.clip(0, 6))
-    )
-    yield Remedy(source, bounded, bounded.change(program={"robust": True}), robust, "is a lower bound")
-
     exact = regress("cost ~ age + dose", rows=ROWS.assign(cost=ROWS.age + 2 * ROWS.dose), study=OPEN)
     yield Remedy("findings: Choose fewer terms", exact, exact.fit("cost ~ age"), estimates())
     one_group = LINEAR.change(rows=ROWS.assign(site=0, clinic="x"), task={"group": "clinic"}, study=OPEN)
     yield Remedy("findings: Choose another column", one_group, one_group.change(task={"group": "key"}), robust)
 
-    repeated = LINEAR.change(rows=TWICE.assign(patient_id=TWICE.key))
-    source = "checks/findings: name that column"
-    yield Remedy(source, repeated, repeated.change(task={"group": "patient_id"}), robust, "`group` in [task]")
-    yield Remedy(source, repeated.plan(), repeated.plan(person="patient_id"), robust, "`person` in [plan]")
     unnamed = LINEAR.change(rows=TWICE, rules={})
     source = "rounds: name the column `person`"
     yield Remedy(source, unnamed.plan(), unnamed.plan(person="key"), robust)
@@ -83,9 +68,14 @@ def _list_of_errors():
     periods = TWICE.assign(start=start, days=start + ROWS.days)
     cox = regress("Surv(days, sick) ~ age", rows=periods)
     grouped = cox.change(task={"group": "key"})
-    yield Remedy("findings: name their start", grouped, grouped.change(task={"entry": "start"}), _has_entries)
+    yield Remedy("fit: name their start", grouped, grouped.change(task={"entry": "start"}), _has_entries)
+    yield Remedy("fit: from_time_zero", grouped, grouped.change(program={"from_time_zero": True}), has_terms("age"))
     planned = cox.plan(person="key")
-    yield Remedy("findings: write Surv(start", planned, planned.fit("Surv(start, days, sick) ~ age"), _has_entries)
+    yield Remedy("fit: write Surv(start", planned, planned.fit("Surv(start, days, sick) ~ age"), _has_entries)
+
+    counts = regress("visits ~ age", site_file='[columns.visits]\nkind = "number"')
+    yield Remedy("design: for rate ratios", counts, counts.change(program={"family": "poisson"}), estimates())
+    yield Remedy("design: for differences", counts, counts.change(program={"family": "linear"}), estimates())
 
 
 def _has_entries(trial, study):

@@ -142,10 +142,20 @@ def _set_risks(trial, time):
     return trial.plan(risk_at=[time]) if "plan" in trial.recipe else trial
 
 
+def _has_risk_at_50(trial, study):
+    return {each.time for each in study.regression.risks} == {50}
+
+
 def _list_of_risks():
     source = "absolute_risk: Change"
     for time in (500, 0.5):
         yield Remedy(source, _set_risks(COX, time), _set_risks(COX, 50), has_risks, "`risk_at` in [study]")
+    late = regress("Surv(start, days, sick) ~ age", rows=ROWS.assign(start=10, days=ROWS.days + 10))
+    late = late.change(study={"risk_at": [5, 20, 50]})
+    from_20 = late.change(program={"risk_from": 20})
+    for trial in (late, late.change(program={"risk_from": 5})):
+        yield Remedy("absolute_risk: write risk_from", trial, from_20, _has_risk_at_50)
+    yield Remedy("details: list it there", from_20.change(study={"risk_at": [50]}), from_20, _has_risk_at_50)
     planned = COX.plan()
     yield Remedy(source, _set_risks(planned, 500), _set_risks(planned, 50), has_risks, "in [plan] and [study]")
     ruled = COX.change(rules={}, rows=ROWS[:120])

@@ -58,13 +58,13 @@ def test_a_remedy_gives_the_withheld_result(tmp_path, remedy):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("person", ["", "key"])
+@pytest.mark.parametrize("person", [None, "key"])
 @pytest.mark.parametrize("rules", [None, {}], ids=["simulated", "with rules"])
-def test_overdispersed_counts_get_robust_errors_within_a_plan(tmp_path, person, rules):
-    trial = regress("visits ~ age + offset(log(dose))", program={"family": "poisson"}, rules=rules).plan(person=person)
+def test_overdispersed_counts_get_robust_errors(tmp_path, person, rules):
+    trial = regress("visits ~ age + offset(log(dose))", program={"family": "poisson"}, rules=rules)
+    trial = trial.plan(person=person) if person else trial
     result = trial.run(tmp_path)
     assert estimates(is_robust=True)(trial, result.study)
-    assert "The robust standard errors allow for that" in result.text
 
 
 @pytest.mark.integration

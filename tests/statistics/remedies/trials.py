@@ -219,6 +219,7 @@ def fit_pooled(formula, family, rows, is_robust=False):
     if offset:
         terms = terms[: offset.start()]
         options["offset"] = eval(offset[1], {"np": np}, dict(rows.items()))
+    is_robust |= family == "poisson"
     robust = {"cov_type": "cluster", "cov_kwds": {"groups": pd.factorize(rows.key)[0]}} if is_robust else {}
     if family == "cox":
         *entry, time, event = outcome.removeprefix("Surv(").removesuffix(")").split(", ")

@@ -16,7 +16,7 @@ from quorate.runs.recipe.recipe import parse
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.stratified import Splitter
 from tests.tasks.data_gate.sites import load_guarded, table
-from tests.tasks.tabular.tables import build_recipe, draw_patients, list_marks, list_warnings, load
+from tests.tasks.tabular.tables import build_recipe, draw_patients, list_marks, load
 
 NATURAL = {"partition": {"name": "natural"}}
 
@@ -123,7 +123,6 @@ def test_test_files_lose_known_groups_and_keep_the_numbers_of_owners(tmp_path):
     task = load(tmp_path, known, test_file="test.csv", group="patient", owner="ward")
     assert list_marks(task.records.test) == new["mark"].to_list()
     assert set(task.test.key.tolist()) == set(task.train.key[(known["ward"] == "west").to_numpy().copy()].tolist())
-    assert "3 test rows have a value that `file` has" in list_warnings(load(tmp_path, test_file="test.csv"))[0]
     with pytest.raises(DataError, match="all rows of `test_file`"):
         load(tmp_path, test_file="t.csv", group="patient")
 

@@ -6,7 +6,6 @@ from tests.tasks.tabular.tables import draw_patients, list_warnings, load
 
 FRAME = draw_patients(200)
 SICK, NOISE = pl.col("sick") == "yes", pl.Series(np.random.default_rng(1).random(200))
-VISITS = pl.int_range(200) // 4
 
 
 @pytest.mark.integration
@@ -34,30 +33,3 @@ def test_strong_predictors_of_real_tables_are_no_leaks(tmp_path):
         x, y = getattr(datasets, f"load_{name}")(return_X_y=True)
         for seed in range(3):
             assert not list_warnings(load(tmp_path, pl.DataFrame(x).with_columns(sick=y), {"seed": seed}))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "values", "warns"),
-    [
-        ("patient_id", VISITS + 1000, True),
-        ("MRN", VISITS * 7 % 50, True),
-        ("who", pl.format("AB{}", VISITS + 100), True),
-        ("akte", VISITS * 3, True),
-        ("row_id", pl.int_range(200), False),
-        ("ward_id", VISITS % 6, False),
-        ("body_mass_index", pl.int_range(200) // 7, False),
-    ],
-)
-def test_ids_that_repeat_are_named_unless_they_are_the_group(tmp_path, name, values, warns):
-    frame = draw_patients(200, visits=4).drop("patient").with_columns(values.alias(name))
-    assert [each.split(":")[0] for each in list_warnings(load(tmp_path, frame))] == [f"`{name}` repeats"] * warns
-    assert not list_warnings(load(tmp_path, group=name))
-
-
-@pytest.mark.integration
-def test_owners_that_are_people_get_a_warning(tmp_path):
-    frame = draw_patients(200, visits=4)
-    (warning,) = list_warnings(load(tmp_path, frame, owner="patient"))
-    assert 'group = "patient" in [task] instead of `owner`' in warning
-    assert not list_warnings(load(tmp_path, frame.rename({"patient": "clinic"}), owner="clinic"))

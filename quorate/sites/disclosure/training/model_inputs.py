@@ -40,6 +40,7 @@ def protect_inputs(
         return clients
     task = clients.training.task
     features = _find_features(task)
+    _require_choice_of_rows(recipe, features[-1])
     positions = clients.local(number, 0, shard, {}).shard
     trained_on = positions.numpy()
     if not recipe.study.true_rows:  # for which the exit gate has required an approval
@@ -55,6 +56,20 @@ def protect_inputs(
     if clients.settings.batch != "full" and clients.settings.batch < min_cell:
         log(f"`min_cell = {min_cell}`: this site's batches have at least {min_cell} rows")
     return use_even_batches(clients, min_cell)
+
+
+def _require_choice_of_rows(recipe: Recipe, target: Feature) -> None:
+    """Raise `RuleBroken` if a numeric target would lose its extreme values, and the recipe has not accepted that.
+
+    Whether this site has any does not count, since a refusal would reveal it.
+    """
+    if target.categories or recipe.study.true_rows is not None or uses_dp_sgd(recipe) or recipe.rules.before_0_10:
+        return
+    raise RuleBroken(
+        f"`min_cell` replaces the highest and lowest values of the target `{target.name}`, which biases the"
+        " predictions: write `true_rows = true` in [study] to ask the operators for the true values, or"
+        " `true_rows = false` to accept that"
+    )
 
 
 def _repair_task(

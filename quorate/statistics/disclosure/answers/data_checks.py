@@ -20,7 +20,8 @@ from quorate.tasks.people.identities import get_people
 from quorate.tasks.records import Floats, Integers, Records, Schema
 from quorate.tasks.tabular import leaks
 
-ROW_FLAGS = ("blank groups", "repeated ids", "duplicates", "overlaps")
+ROW_FLAGS = ("blank groups", "", "duplicates", "overlaps")
+"""The second one is no longer set, since a task refuses repeated ids. Stored answers have its place."""
 LEAST_GROUP = 5
 """Every site describes groups of at least so many people, so that findings don't depend on how a study is run."""
 _KEPT = -1.0  # in place of the first column's number of people
@@ -128,7 +129,7 @@ class ProfilesView:
                 profile = profile._replace(unit=zlib.crc32(spelling.encode()) % 4096)
             own["profiles"][index] = profile
         # Rows without an id have no people to count, and the flag says nothing of their values.
-        flagged = [np.flatnonzero(facts.lacks_group), facts.person[facts.repeats_id]]
+        flagged = [np.flatnonzero(facts.lacks_group), facts.person[:0]]
         overlaps = _find_overlaps(records, records.person if self.schema.has_groups else get_people(records))
         flagged += [get_people(records)[rows] for rows in (_find_duplicates(records), overlaps)]
         own["listed"][:] = [profiler.is_common(facts.person[rows]) for rows in facts.has_listed.T]

@@ -181,6 +181,7 @@ TASKS = {
             # Training programs refuse these; tests/conformance/studies offers them to sites with rules.
             **dict.fromkeys(("formula", "entry", "plan", "subgroup"), lambda draw, folder: None),
             "preprocessing": seldom(one("0.3")),
+            "independent_rows": lambda draw, folder: True,  # or a site without the rule `person` would only refuse
             **_TABLE_FILE,
         },
     ),
