@@ -251,6 +251,7 @@ class Standing(NamedTuple):
         can_pay: Whether its budget allows its next step.
         model: For a roll, the digest of its weights.
         further_people: For a roll, about its number of people if the run has not counted them; otherwise 0.
+        version: That of the server's last model that it has got.
     """
 
     sums: Count = 0
@@ -258,6 +259,7 @@ class Standing(NamedTuple):
     can_pay: bool = False
     model: Hexadecimal = ""
     further_people: Annotated[int, Field(ge=0, lt=1 << 41)] = 0
+    version: Count = 0
 
 
 class Progress(NamedTuple):

@@ -15,7 +15,8 @@ pytestmark = [
     pytest.mark.promise,
     pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning", "ignore:Optimal order"),
 ]
-SEEDS = [pytest.param(69, marks=pytest.mark.integration), *(pytest.param(n, marks=pytest.mark.slow) for n in range(40))]
+SEEDS = [pytest.param(n, marks=pytest.mark.integration) for n in (69, 682)]  # in 682, a term crosses a new welcome
+SEEDS += [pytest.param(n, marks=pytest.mark.slow) for n in range(40)]
 if "QUORATE_HISTORIES" in os.environ:
     SEEDS = range(*map(int, os.environ["QUORATE_HISTORIES"].split(":")))
 

@@ -33,6 +33,7 @@ class PrivateServer(PartiesServer):
         self._failed: dict[int, int] = {}  # those of an offer that it has not kept
         self._fetching: Waiting[None] | None = None
         self._stored_counts = 0
+        self._first_version = 0
         super().__init__(setup, observer, now, training, saved)
 
     @property
@@ -44,6 +45,7 @@ class PrivateServer(PartiesServer):
         super()._begin(record, state)
         self._fetching = None
         self._last_round = record.version
+        self._first_version = 0  # that a term may name
 
     def leave(self, worker: int) -> None:
         """Also forget its offer."""
@@ -57,6 +59,8 @@ class PrivateServer(PartiesServer):
         standing = header.standing if isinstance(header, Term | Update) and worker in self._present else None
         if standing is not None and standing.kept != self._failed.get(worker):
             self._offers[worker] = standing.kept
+        if isinstance(header, Term) and standing is not None and standing.version < self._first_version:
+            return  # it has crossed a new welcome, so its party no longer waits for an answer
         super().receive(worker, arrival)
 
     @property
@@ -154,4 +158,5 @@ class PrivateServer(PartiesServer):
         record.pace = record.pace.model_copy(update={"number": record.pace.number + 1})  # which drops all updates
         self._begin(record, state)
         self._last_round = last_round
+        self._first_version = record.version
         self._observer.note_model(record, self.model.get_state(), None)

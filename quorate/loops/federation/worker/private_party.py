@@ -159,8 +159,10 @@ class PrivateParty(FederatedParty):
     def describe_standing(self) -> Standing:
         """See `FederatedParty`."""
         averager = self._worker.averager
-        kept = self._paid_model.select(averager.training, averager.state.generation) if averager.training else 0
-        return Standing(self._sums, kept, self._payments.can_pay)
+        if not averager.training:  # before the first welcome
+            return Standing(self._sums, 0, self._payments.can_pay)
+        kept = self._paid_model.select(averager.training, averager.state.generation)
+        return Standing(self._sums, kept, self._payments.can_pay, version=averager.state.version)
 
     def make_term(self, worker: PartyWorker, topic: Topic, **fields: Any) -> Term:
         """Add what the server has to know of the steps and of the ledger."""
