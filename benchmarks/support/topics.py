@@ -134,6 +134,7 @@ TOPICS = (
         "The default table model is close to boosted trees on most tables. Sparse codecs cost accuracy in short runs.",
         (
             Section("default_tables", "How good is the default model for tables?"),
+            Section("vertical_tables", "Is vertical learning as accurate as a logistic regression?"),
             Section("accuracy", "How much accuracy does a codec cost?"),
             Section(
                 "comparisons",

@@ -11,7 +11,7 @@ Activations reveal columns, and derivatives reveal labels, though less than the 
   initial parameters of its layers in a secret order. Without it they follow from the recipe's seed, and rank 0 can
   trace them.
 - `noise`, codecs and [distance_correlation] (NoPeek) make activations reveal less of the columns.
-- Derivatives of positive and negative samples differ in norm and direction, which noise on activations does not hide.
+- Derivatives of different classes differ in norm and direction, which noise on activations does not hide.
 
 All parties must follow the protocol. If one of them fails, the run stops: its columns are part of the model, and the
 last checkpoint can be resumed once it is back.
@@ -25,7 +25,6 @@ vertical federated learning", ICDE 2021; Li et al., "Label leakage and protectio
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from math import nan
@@ -34,9 +33,8 @@ from typing import Annotated, Any, Literal
 import torch
 from pydantic import Field
 from torch import Tensor
-from torch.nn import functional
 
-from quorate.core.errors import QuorateWarning, RecipeError, RunError
+from quorate.core.errors import RecipeError, RunError
 from quorate.core.layout import Layout
 from quorate.core.node import Departed, Node
 from quorate.core.prng import Rand
@@ -50,7 +48,7 @@ from quorate.programs.split.key_matching import matched_rows
 from quorate.programs.split.party_batch import PartyBatch, PartyRows
 from quorate.tasks import Data
 from quorate.tasks.partitions.iid import iid
-from quorate.tasks.vertical import TOP, PartyData, PartyTables, no_common_rows
+from quorate.tasks.vertical import TOP, PartyData, PartyModel, PartyTables, no_common_rows
 from quorate.tasks.vertical.binned import select_input_rows
 from quorate.training.data_shards import DataShards
 from quorate.training.gradient import Batch
@@ -107,7 +105,7 @@ async def vertical_split_learning(
     batch: int | Literal["full"] = 32,
     noise: Annotated[float, Field(ge=0)] = 0.0,
     secret_layers: bool = True,
-    penalty: Annotated[float, Field(ge=0, allow_inf_nan=False), ADDED] = 0.0,
+    penalty: Annotated[Annotated[float, Field(ge=0, allow_inf_nan=False)] | None, ADDED] = None,
     learning_rate: LearningRate = constant,
 ) -> Tensor:
     """Train for a number of steps.
@@ -119,9 +117,9 @@ async def vertical_split_learning(
         secret_layers: each party keeps the initial parameters of its layers secret, unless the task has `weights`.
             False: they follow from the seed, so that real runs are repeatable, but rank 0 can compute the other
             parties' columns.
-        penalty: weight decay against overfitting: adds penalty/2 * |parameters|^2 to the loss summed over all training
-            rows, so that it matters more for a small table. 10 suits the task `vertical_table`. The recorded losses do
-            not include it.
+        penalty: weight decay against overfitting: adds penalty/2 * |parameters|^2, with the model's factor for each
+            layer, to the loss summed over all training rows. None: 10 for the task `vertical_table`, and 0 for a model
+            of your own. The recorded losses do not include it.
         learning_rate: factor of the optimizer's learning rate.
 
     Returns:
@@ -145,6 +143,8 @@ async def vertical_split_learning(
         channel = ActivationChannel(node, exchange.codec, training.rand, exchange.on_coding)
         party = PartyBatch(node, training, tables.names, parts, rows, channel, noise)
         count = len(rows.x)
+        # The parties know their number of common rows only after matching, so the task can't set this decay.
+        decay = _compute_decay(training, layout, penalty, count)
         order = DataShards(Data(torch.empty(count, 0), torch.empty(count, 0)), iid, 1, training.rand)
         for step in range(start, steps):
             indices = order.indices(0, step, batch)
@@ -153,41 +153,36 @@ async def vertical_split_learning(
                 loss, gradient = nan, await party.train(parameters, each, step)
             else:
                 loss, gradient = await party.train_top(parameters, each, step)
-            if penalty:
-                # The parties know their number of common rows only after matching, so the task can't set this decay.
-                gradient = await node.compute(_add_decay, gradient, parameters, layout, penalty / count)
+            if decay is not None:
+                gradient = await node.compute(_add_decay, gradient, parameters, decay)
             parameters, optimizer_state = await node.compute(
                 update.at(step), parameters, gradient, optimizer_state, learning_rate(step, 1), donate=True
             )
             measures = dict[str, float]()
             if node.evaluates(step + 1) or step + 1 == steps:
                 measures = await party.evaluate(parameters, step)
-            if measures and step + 1 == steps and training.task.loss is functional.cross_entropy:
-                _warn_if_overfitted(loss, measures["test_loss"], rows.y, penalty)
             node.commit(step + 1, loss, {}, {"part": parameters, "optimizer": optimizer_state}, measures)
     return parts.concatenate_parameters(
         dict(zip(held, parameters.split([parts[each].layout.numel for each in held]), strict=True))
     )
 
 
-def _add_decay(gradient: Tensor, parameters: Tensor, layout: Layout, decay: float) -> Tensor:
-    """Return a gradient (k,) plus `decay` times the parameters; the buffers at their end don't decay."""
-    term = decay * parameters
-    term[layout.numel - layout.buffers :] = 0
-    return gradient + term
+def _compute_decay(training: Training, layout: Layout, penalty: float | None, rows: int) -> Tensor | None:
+    """Return the weight decay (k,) of a party's parameters, for the mean loss of the rows; None if there is none."""
+    model = training.gradient.objective.model
+    assert isinstance(model, PartyModel)
+    if penalty is None:
+        penalty = model.penalty
+    if not penalty:
+        return None
+    decay = training.initial().new_empty(layout.numel)
+    for name, view in layout.views(decay).items():
+        view.fill_(penalty * model.weigh_penalty(name.removeprefix("model."), rows) / rows)
+    return decay
 
 
-def _warn_if_overfitted(training_loss: float, test_loss: float, labels: Tensor, penalty: float) -> None:
-    """Warn if the cross-entropy is far below that of the class frequencies in training, but above it in the test."""
-    _, counts = labels.unique(return_counts=True)
-    baseline = float(torch.special.entr(counts / counts.sum()).sum())
-    if 2 * training_loss < baseline < test_loss:
-        text = (
-            f"the model has overfitted: its loss is {training_loss:.3g} on the last training batch, but {test_loss:.3g}"
-            f" on the test rows, where predicting the class frequencies gives about {baseline:.3g}. Set"
-            f" `penalty = {max(10, 2 * penalty):g}` in [program], or train for fewer steps"
-        )
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+def _add_decay(gradient: Tensor, parameters: Tensor, decay: Tensor) -> Tensor:
+    return gradient + decay * parameters
 
 
 def _tables(training: Training, size: int) -> PartyTables:

@@ -31,9 +31,10 @@ from quorate.tasks.readers import LIMIT, find, require_folder
 from quorate.tasks.readers.keys import normalize_keys
 from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
-from quorate.tasks.vertical import PartyData, PartyModel, PartyTable, PartyTables
+from quorate.tasks.vertical import PartyData, PartyTable, PartyTables
 from quorate.tasks.vertical.encoding import fit_encoding
 from quorate.tasks.vertical.prediction import PartyEncodings, PartyPlaceholders, PartyReader
+from quorate.tasks.vertical.table_model import TableModel, build_model_of_0_9
 
 PARTY = "{party}"
 """The placeholder for a party's name in a file name."""
@@ -58,6 +59,8 @@ def vertical_table(
 ) -> Task:
     """Predict the label of a row from the columns of all parties.
 
+    The model is a logistic regression plus a network, which adds curves and interactions where the rows show them.
+
     Args:
         columns: the columns of each party, by the party's name; rank 0 is the first one, and has the labels, too.
         label: the column with the classes.
@@ -69,14 +72,14 @@ def vertical_table(
         text: columns whose numbers are codes, such as postal codes.
         classes: number of different labels.
         test: the fraction of the rows that is held out for evaluation.
-        bins: number of inputs into which each column is encoded.
+        bins: number of inputs of the network for each column. The regression tells 16 times as many categories apart.
         hidden: the width of each party's layer, whose outputs it sends, and of the hidden layer on top.
         sheet: the workbook sheet to read; "": the largest visible one.
         encoding: the encoding of a text file, such as "cp1250"; "": it is detected.
         site: the name of the file, in a table's folder or above it, in which the table's owner describes columns.
 
     Returns:
-        A task with x (n, bins * columns), float32, and y (n,), int64: the place of the label among all, sorted.
+        A task with x (n, (bins + 2) * columns), float32, and y (n,), int64: the label's place among all, sorted.
 
     Raises:
         RecipeError: if the settings contradict each other, or one is out of range.
@@ -121,7 +124,7 @@ def vertical_table(
 
     def make_up_table(party: str) -> PartyTable:
         """Return four rows of zeros."""
-        return PartyTable(torch.zeros(4, bins * len(columns[party])), torch.zeros(4, dtype=torch.int64))
+        return PartyTable(torch.zeros(4, known.count_inputs(bins) * len(columns[party])), torch.zeros(4).long())
 
     stored = get_stored_model()
     kind = PartyData
@@ -140,14 +143,9 @@ def vertical_table(
         return known
 
     def model() -> nn.Module:
-        """Build a `PartyModel` with one hidden layer for each party that has columns, and an MLP on top."""
-        parts = {
-            name: (bins * len(own), nn.Sequential(nn.Linear(bins * len(own), hidden), nn.ReLU())) if own else None
-            for name, own in columns.items()
-        }
-        joined = hidden * sum(part is not None for part in parts.values())
-        top = nn.Sequential(nn.Linear(joined, hidden), nn.ReLU(), nn.Linear(hidden, classes))
-        return PartyModel(parts, top)
+        """Build the layers of all parties, and those on top."""
+        build = build_model_of_0_9 if known.has_only_bins else TableModel
+        return build({name: len(own) for name, own in columns.items()}, bins, hidden, classes)
 
     read = partial(
         read_rows, sheet=sheet, encoding=encoding, site=site, new_for=data, trained_on=file.replace(PARTY, first)

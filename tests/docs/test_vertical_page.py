@@ -72,14 +72,10 @@ PATIENTS = {"columns": {"bank": ["age", "sex", "bmi", "bp"], "shop": ["s1", "s2"
 def test_recipe_is_as_good_as_a_logistic_regression_on_the_joined_table(tmp_path, load, settings):
     task = RECIPE["task"] | settings
     recipe = RECIPE | {"task": task, "program": RECIPE["program"] | {"secret_layers": False}}
-    ours, regression = [], []
-    for seed in range(3):
-        customers = load(seed)
-        customers.select("customer", *task["columns"]["bank"], "default").write_csv(tmp_path / "bank.csv")
-        customers.select("customer", *task["columns"]["shop"]).reverse().write_csv(tmp_path / "shop.csv")
-        run = quorate.run(recipe, data=tmp_path, seed=seed, out=tmp_path / f"run-{seed}")
-        ours.append((run.accuracy, run.loss))
-        regression.append(score_regression(customers, tmp_path, task))
-    accuracy, loss = np.mean(ours, axis=0) - np.mean(regression, axis=0)
-    assert accuracy > -0.01, (ours, regression)
-    assert loss < 0.03, (ours, regression)
+    customers = load(0)
+    customers.select("customer", *task["columns"]["bank"], "default").write_csv(tmp_path / "bank.csv")
+    customers.select("customer", *task["columns"]["shop"]).reverse().write_csv(tmp_path / "shop.csv")
+    run = quorate.run(recipe, data=tmp_path, out=tmp_path / "run")
+    accuracy, loss = score_regression(customers, tmp_path, task)
+    assert run.accuracy > accuracy - 0.01
+    assert run.loss < loss + 0.01

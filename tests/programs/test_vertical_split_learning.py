@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
+from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.prng import Rand
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.fp16 import Fp16
@@ -76,12 +76,6 @@ def test_penalty_is_weight_decay_divided_by_the_number_of_common_training_rows(u
     task = party_task(unfreeze=unfreeze)
     decayed = whole(party_task(l2=5 / len(task.train), unfreeze=unfreeze), SGD)
     torch.testing.assert_close(merge_party_parameters(ends(task, optimizer=SGD, penalty=5.0)), decayed)
-
-
-@pytest.mark.integration
-def test_memorising_random_labels_gives_a_warning():
-    with pytest.warns(QuorateWarning, match="has overfitted.*`penalty = 10`"):
-        ends(steps=40, batch="full")
 
 
 @pytest.mark.integration
@@ -200,7 +194,7 @@ def recipe_of(folder, **program):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_parties_with_a_file_each_give_the_bits_of_a_simulation_and_of_one_worker(tmp_path):
-    path, words = recipe_of(tmp_path), []
+    path, words = recipe_of(tmp_path, penalty=0.0), []
     for name in ("bank", "shop"):
         (tmp_path / name).mkdir()
         copyfile(tmp_path / f"{name}.csv", tmp_path / name / f"{name}.csv")

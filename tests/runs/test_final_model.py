@@ -62,9 +62,11 @@ def test_rows_of_a_table_keep_their_keys(tmp_path, monkeypatch, capsys):
     assert call(monkeypatch, "predict", tmp_path / "run", tmp_path / "new.csv", "--data", tmp_path) == 0
     final = final_model.load(tmp_path / "run")
     inputs, _ = final.task.train.tables.joined  # in the order of the keys
-    classes = final_model.outputs(final, inputs).argmax(1).tolist()
-    expected = [f"{key},{('no', 'yes')[each]}" for key, each in zip(common, classes, strict=True)]
-    assert lines(capsys) == ["id,prediction", *reversed(expected)]
+    probabilities, classes = final_model.outputs(final, inputs).softmax(1).flip(0).max(1)
+    printed = list(csv.DictReader(lines(capsys)))
+    assert [row["id"] for row in printed] == common[::-1]
+    assert [row["prediction"] for row in printed] == [("no", "yes")[each] for each in classes]
+    assert [float(row["probability"]) for row in printed] == pytest.approx(probabilities.tolist(), abs=1e-3)
 
 
 @pytest.mark.integration

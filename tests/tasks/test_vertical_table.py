@@ -17,7 +17,7 @@ GIVEN = {"columns": COLUMNS, "label": "good", "key": "id"}
 def test_files_of_their_own_are_joined_by_key(tmp_path):
     write_tables(tmp_path)
     task = vertical_table(**GIVEN, data=tmp_path, bins=8)
-    assert (task.train.x.shape, task.test.x.shape) == ((88, 24), (22, 24))
+    assert (task.train.x.shape, task.test.x.shape) == ((88, 30), (22, 30))
     assert task.model()(task.test.x).shape == (22, 2)
     assert 0.3 < task.train.y.double().mean() < 0.7
 
@@ -41,7 +41,7 @@ def test_decimal_commas_are_read_as_numbers_but_not_in_keys(tmp_path):
     (tmp_path / "a.csv").write_text("id;x;y\nM, J;1,5;0\nK, L;2,5;1\n")
     (tmp_path / "b.csv").write_text('id,z\n"K, L",3\n"M, J",4\n')
     task = vertical_table(columns={"a": ["x"], "b": ["z"]}, label="y", key="id", data=tmp_path, test=0.0, bins=1)
-    assert task.train.x.tolist() == [[1, 0], [0, 1]]
+    assert task.train.x.tolist() == [[1, 1, 0, 0, -1, 0], [0, -1, 0, 1, 1, 0]]  # bin, standardised number, level
 
 
 CITIES = "K\u00f6ln", "Ulm"
@@ -96,9 +96,9 @@ def test_a_file_without_a_header_may_begin_with_texts(tmp_path):
     (tmp_path / "all.csv").write_text("red,no\nblue,yes\nred,yes\n")
     given = {"file": "all.csv", "header": ["colour", "good"], "label": "good", "test": 0.0}
     task = vertical_table(columns={"a": ["colour"]}, data=tmp_path, bins=2, **given)
-    assert task.train.x.tolist() == [[1, 0], [0, 1], [1, 0]]
+    assert task.train.x[:, :2].tolist() == [[1, 0], [0, 1], [1, 0]]
     (tmp_path / "new.csv").write_text("id,colour\n7,Blue\n8,\n")
-    assert task.read_rows(tmp_path / "new.csv").x.tolist() == [[0, 1], [0, 0]]
+    assert task.read_rows(tmp_path / "new.csv").x.tolist() == [[0, 1, 0, 3 / 32], [0, 0, 0, 1 / 32]]
 
 
 @pytest.mark.parametrize(

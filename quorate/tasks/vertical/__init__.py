@@ -279,6 +279,9 @@ class PartyModel(nn.Module):
         RecipeError: if a party's name is not allowed, or a party other than the first has no layers.
     """
 
+    penalty = 0.0
+    """The `penalty` with which `vertical_split_learning` trains this model, unless the recipe sets one."""
+
     def __init__(self, parts: Mapping[str, tuple[int, nn.Module] | None], top: nn.Module) -> None:
         """Register each party's bottom layers, given as (number of inputs, module), and the shared top model."""
         super().__init__()
@@ -294,6 +297,10 @@ class PartyModel(nn.Module):
         if TOP in parts:
             raise RecipeError(f"a party can't be called `{TOP}`, which is the name of the shared top layers", '"top_1"')
         self.add_module(TOP, top)
+
+    def weigh_penalty(self, name: str, rows: int) -> float:
+        """Return the factor of `penalty` for the parameter of this name, given the number of training rows."""
+        return 1.0
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the outputs for joined inputs (n, all inputs)."""

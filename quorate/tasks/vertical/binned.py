@@ -11,19 +11,21 @@ from torch import Tensor
 
 @dataclass(frozen=True, eq=False)
 class BinnedColumns:
-    """A party's inputs (n, columns * bins) in compact form; see `quorate.tasks.vertical.encoding`.
+    """A party's inputs (n, columns * (bins + k)) in compact form; see `quorate.tasks.vertical.encoding`.
 
     Args:
         place: (n, columns), int16: the bin of each cell; -1 for a missing one.
         share: (n, columns), float32: the input value in that bin.
         filled: (columns,): whether the bins below it are 1, as for numbers, or 0, as for one-hot texts.
         bins: number of bins per column.
+        linear: (n, columns, k), further inputs that follow each column's bins; None if there are none.
     """
 
     place: Tensor
     share: Tensor
     filled: Tensor
     bins: int
+    linear: Tensor | None = None
 
     @classmethod
     def from_columns(cls, columns: Sequence[tuple[Tensor, Tensor, bool]], rows: int, bins: int) -> BinnedColumns:
@@ -35,27 +37,33 @@ class BinnedColumns:
 
     @property
     def shape(self) -> torch.Size:
-        """The shape of the expanded inputs, (n, columns * bins)."""
-        return torch.Size((len(self.place), self.place.shape[1] * self.bins))
+        """The shape of the expanded inputs, (n, columns * (bins + k))."""
+        width = self.bins if self.linear is None else self.bins + self.linear.shape[2]
+        return torch.Size((len(self.place), self.place.shape[1] * width))
 
     def __len__(self) -> int:
         """Return the number of rows."""
         return len(self.place)
 
     def __getitem__(self, rows: Tensor | slice) -> Tensor:
-        """Expand the selected rows to dense inputs (b, columns * bins)."""
+        """Expand the selected rows to dense inputs (b, columns * (bins + k))."""
         place, share = self.place[rows][..., None], self.share[rows][..., None]
         steps = torch.arange(self.bins, dtype=place.dtype, device=place.device)
         below = (steps < place) & self.filled[:, None]
-        return torch.where(steps == place, share, below.to(share.dtype)).flatten(1)
+        cells = torch.where(steps == place, share, below.to(share.dtype))
+        if self.linear is not None:
+            cells = torch.cat([cells, self.linear[rows]], dim=2)
+        return cells.flatten(1)
 
     def select_rows(self, rows: Tensor) -> BinnedColumns:
         """Return the selected rows, still in compact form."""
-        return BinnedColumns(self.place[rows], self.share[rows], self.filled, self.bins)
+        linear = None if self.linear is None else self.linear[rows]
+        return BinnedColumns(self.place[rows], self.share[rows], self.filled, self.bins, linear)
 
     def to(self, device: torch.device | str) -> BinnedColumns:
         """Return the columns on a device."""
-        return BinnedColumns(self.place.to(device), self.share.to(device), self.filled.to(device), self.bins)
+        linear = None if self.linear is None else self.linear.to(device)
+        return BinnedColumns(self.place.to(device), self.share.to(device), self.filled.to(device), self.bins, linear)
 
     def split(self, size: int) -> Iterator[Tensor]:
         """Yield the dense inputs in chunks of `size` rows."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -24,7 +24,7 @@ from quorate.tasks.readers.lines import excerpt
 from quorate.tasks.readers.old_reading import is_old_reading, use_old_reading
 from quorate.tasks.vertical import PartyData
 from quorate.tasks.vertical.binned import BinnedColumns
-from quorate.tasks.vertical.encoding import Encoding
+from quorate.tasks.vertical.encoding import LINEAR_INPUTS, Encoding
 
 
 class PartyPlaceholders(PartyData):
@@ -35,11 +35,16 @@ class PartyPlaceholders(PartyData):
 
 @dataclass
 class PartyEncodings:
-    """What the parties derive from their tables; a process knows those that it has read."""
+    """What the parties derive from their tables; a process knows those that it has read.
+
+    Args:
+        has_only_bins: Whether the run began with version 0.9 or earlier, whose model has no regression.
+    """
 
     columns: dict[str, dict[str, Encoding]] = field(default_factory=dict)
     readings: dict[str, TrainedColumns] = field(default_factory=dict)
     labels: list[str] = field(default_factory=list)
+    has_only_bins: bool = field(default_factory=began_before_0_10)
 
     def to_json(self) -> dict[str, Any]:
         """Return the task's fitted values."""
@@ -61,7 +66,12 @@ class PartyEncodings:
             for name, each in fitted[ENCODING][f"columns of {party}"]:
                 edges = None if each["edges"] is None else torch.tensor(each["edges"], dtype=torch.float64)
                 found.columns[party][name] = Encoding(**each | {"edges": edges})
+                found.has_only_bins |= "levels" not in each
         return found
+
+    def count_inputs(self, bins: int) -> int:
+        """Return the number of the model's inputs for one column."""
+        return bins if self.has_only_bins else bins + LINEAR_INPUTS
 
     def join_readings(self, first: str) -> TrainedColumns:
         """Return the reading of a table with all columns; each has the settings of its own party."""
@@ -74,9 +84,13 @@ class PartyEncodings:
         return joined
 
     def encode(self, party: str, columns: ByName[Column], rows: int, bins: int) -> BinnedColumns:
-        """Encode one party's columns as binned inputs (n, bins * columns)."""
-        encoded = [encoding(columns[name]) for name, encoding in self.columns[party].items()]
-        return BinnedColumns.from_columns(encoded, rows, bins)
+        """Encode one party's columns as the model's inputs."""
+        own = self.columns[party]
+        binned = BinnedColumns.from_columns([encoding(columns[name]) for name, encoding in own.items()], rows, bins)
+        if self.has_only_bins or not own:
+            return binned
+        linear = [encoding.encode_linear(columns[name]) for name, encoding in own.items()]
+        return replace(binned, linear=torch.stack(linear, dim=1))
 
     def find_classes(self, column: Column) -> Tensor:
         """Return the classes (n,) of the rows; -1 for a missing or unknown label."""
@@ -120,20 +134,22 @@ class PartyReader(Preprocessing):
         if y is not None and bool((y < 0).any()):
             y = None
         keys = ("", []) if self.key is None else find_key_column(rows.columns, [*needed, self.label], self.key)
-        return NewRows(x, y, *keys, known.labels, notes=[*rows.notes, *notes])
+        return NewRows(x, y, *keys, known.labels, logits=True, notes=[*rows.notes, *notes])
 
     def describe_inputs(self) -> list[str]:
         """Name the columns."""
-        names = ", ".join(self.name_inputs()[:: self.bins])
-        return [f"The columns {names}, each encoded as {self.bins} numbers by the bins in the run's model.json."]
+        names = ", ".join(name for own in self.parties.values() for name in own)
+        width = self.complete_encodings().count_inputs(self.bins)
+        return [f"The columns {names}, each encoded as {width} numbers by the bins in the run's model.json."]
 
     def describe_outputs(self, rows: NewRows) -> NewRows:
         """Add the labels."""
         return rows._replace(classes=self.complete_encodings().labels, logits=True)
 
     def name_inputs(self) -> Sequence[str]:
-        """Return the column of each bin."""
-        return [name for own in self.parties.values() for name in own for _ in range(self.bins)]
+        """Return the column of each input."""
+        width = self.complete_encodings().count_inputs(self.bins)
+        return [name for own in self.parties.values() for name in own for _ in range(width)]
 
 
 def _list_surprises(column: Column, encoding: Encoding) -> Iterator[str]:
