@@ -131,7 +131,8 @@ TOPICS = (
     Topic(
         "Accuracy",
         "accuracy.md",
-        "The default table model is close to boosted trees on most tables. Sparse codecs cost accuracy in short runs.",
+        "The default table model is close to boosted trees on most tables. Vertical learning is as accurate as a"
+        " logistic regression. Sparse codecs cost accuracy in short runs.",
         (
             Section("default_tables", "How good is the default model for tables?"),
             Section("vertical_tables", "Is vertical learning as accurate as a logistic regression?"),
