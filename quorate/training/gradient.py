@@ -538,9 +538,9 @@ class Gradient:
             if whole.assumed and not is_neutral and batch.normalizers is None:
                 undo()
                 whole = combine_counts([self.count(parameters, batch, keep=True)], [len(batch.indices)])
-                total, gradients, is_neutral = self._accumulate(parameters, batch, whole)
+                total, gradients, _ = self._accumulate(parameters, batch, whole)
         if not self._is_isolated:
-            self.loss_weights.warn(whole, is_neutral)
+            self.loss_weights.warn(whole)
         return total, gradients
 
     def _normalizers_if_empty(self, parameters: Tensor, batch: Batch) -> Normalizers | None:

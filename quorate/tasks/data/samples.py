@@ -39,6 +39,7 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import preserve_rng_state
 from quorate.core.model_draws import preserve_others
 from quorate.core.prng import Rand
+from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.data import CompactData, Data, to_device
 from quorate.tasks.data.rows import TARGETS as TARGETS
 from quorate.tasks.data.rows import (
@@ -58,6 +59,7 @@ _GOLDEN, _SEEDS = 0x9E3779B97F4A7C15, (1 << 63) - 1  # neighbouring samples get 
 _KEPT = 1 << 30  # bytes of evaluation batches that stay in memory
 _MOST_ITERATED, _MOST_HELD = 10_000_000, 4 << 30  # samples and bytes of an iterable data set
 _COMPARED = 64  # samples among which a short and a long one are looked for
+_MOST_REPEATS = 16  # draws for each sample, after which a sampler is taken to be endless
 _UNIFORM = (RandomSampler, SequentialSampler, DistributedSampler)
 """Samplers that draw each sample once in an epoch, as workers do."""
 _TAKEN = "tensors or arrays as `(x, y)`, a data set of torch, or a DataLoader"
@@ -344,7 +346,7 @@ def convert_to_data(given: Any, what: str, notes: list[str] | None = None, *, us
         given = given[split]
     found = _convert_source(as_rows(given), what)
     notes += _describe_reading(given, found, what, uses_batch_size)
-    indices = _sampler_indices(given) if isinstance(given, DataLoader) else None
+    indices = _sampler_indices(given, what) if isinstance(given, DataLoader) else None
     object.__setattr__(found, "has_copies", indices is not None and _has_duplicate_indices(indices, len(given.dataset)))
     return found
 
@@ -361,6 +363,8 @@ def _describe_reading(given: Any, found: Data, what: str, uses_batch_size: bool)
         unused = [f"batch_size={loader.batch_size}"] if (loader.batch_size or 1) > 1 else []
         unused += ["shuffle=False"] if isinstance(loader.sampler, SequentialSampler) and unused else []
         unused += ["drop_last=True"] if loader.drop_last else []
+        if (own := _find_own_sampler(loader)) is not None:
+            notes.append(f"the {type(own).__name__} of `train` decides which samples are used, but not their order")
         if uses_batch_size:
             ignored = f"; not used: {', '.join(unused[1:])}" if unused[1:] else ""
             notes.append(
@@ -388,13 +392,73 @@ def _has_duplicate_indices(indices: Sequence[Any], length: int) -> bool:
     return len(set(named)) < len(named)
 
 
-def _sampler_indices(loader: DataLoader[Any]) -> Sequence[Any] | None:
-    """Return the indices to which a loader's sampler is limited; None if it draws from the whole data set."""
-    batches = loader.sampler if isinstance(loader.sampler, BatchSampler) else loader.batch_sampler
-    sampler = batches.sampler if type(batches) is BatchSampler else loader.sampler
+def _sampler_indices(loader: DataLoader[Any], what: str) -> Sequence[Any] | None:
+    """Return the indices to which a loader's sampler is limited; None if it draws from the whole data set.
+
+    Raises:
+        DataError: if it draws training samples in a way that workers can't.
+    """
+    sampler = _find_sampler(loader)
     if isinstance(sampler, SubsetRandomSampler):
         return sampler.indices
-    return sampler if isinstance(sampler, list | tuple | range) else None
+    if isinstance(sampler, list | tuple | range) and sampler is not loader.batch_sampler:
+        return sampler
+    own = _find_own_sampler(loader)
+    return None if own is None else _try_sampler(loader, own, what)
+
+
+def _find_sampler(loader: DataLoader[Any]) -> Any:
+    """Return what chooses a loader's indices, one at a time or in lists."""
+    batches = loader.sampler if isinstance(loader.sampler, BatchSampler) else loader.batch_sampler
+    if batches is None:
+        return loader.sampler
+    return batches.sampler if type(batches) is BatchSampler else batches
+
+
+def _has_weights(sampler: Any, data: Any) -> bool:
+    """Return whether a sampler draws with replacement by one weight for each sample, as workers can."""
+    return type(sampler) is WeightedRandomSampler and sampler.replacement and len(sampler.weights) == len(data)
+
+
+def _find_own_sampler(loader: DataLoader[Any]) -> Any:
+    """Return a loader's sampler if only a trial shows what it draws; otherwise None."""
+    if isinstance(loader.dataset, IterableDataset) or get_split_options().before_0_10:  # which ignored such samplers
+        return None
+    sampler = _find_sampler(loader)
+    is_known = type(sampler) in _UNIFORM or isinstance(sampler, SubsetRandomSampler)
+    return None if is_known or _has_weights(sampler, loader.dataset) else sampler
+
+
+def _try_sampler(loader: DataLoader[Any], sampler: Any, what: str) -> list[Any] | None:
+    """Draw two epochs, and return their indices if they are the same; see `_sampler_indices`."""
+    length = len(loader.dataset)  # type: ignore[arg-type]
+    epochs, largest_batch = list[Counter[Any]](), 1
+    with _preserve_random_state():
+        for epoch in (1, 0):
+            if hasattr(sampler, "set_epoch"):
+                sampler.set_epoch(epoch)
+            drawn = list[Any]()
+            for item in sampler:
+                batch = item.reshape(-1).tolist() if isinstance(item, Tensor | np.ndarray) else item
+                batch = batch if isinstance(batch, list | tuple) else [batch]
+                drawn += [int(each) if _is_number(each) else each for each in batch]
+                largest_batch = max(largest_batch, len(batch))
+                if len(drawn) >= _MOST_REPEATS * length:  # it may never end
+                    break
+            epochs.append(Counter(drawn[: _MOST_REPEATS * length]))
+    first, second = epochs
+    is_even = len(set(first.values())) == 1 and all(type(each) is int for each in first)
+    if is_even and len(first) == length:
+        return None
+    if first == second and 0 < first.total() < _MOST_REPEATS * length:
+        return sorted(first.elements())
+    if what != "train" or (is_even and len(first) > length - largest_batch):  # as with `drop_last`
+        return None
+    raise DataError(
+        f"the {type(sampler).__name__} of `train` draws other samples in each epoch, which workers can't reproduce",
+        "give the loader sampler=WeightedRandomSampler(weights, len(weights)) with each sample's weight, or"
+        " shuffle=True",
+    )
 
 
 def _convert_source(given: Any, what: str) -> Data:
@@ -512,29 +576,15 @@ def _resolve_sampler(loader: DataLoader[Any], what: str) -> tuple[Any, Tensor | 
 
     The weights are None if sampling is uniform.
     """
-    data, sampler = loader.dataset, loader.sampler
-    batches = sampler if isinstance(sampler, BatchSampler) else loader.batch_sampler
+    data = loader.dataset
     if isinstance(data, IterableDataset):
         return data, None
-    if type(batches) is BatchSampler:
-        sampler = batches.sampler
-    if (chosen := _sampler_indices(loader)) is not None:
+    if (chosen := _sampler_indices(loader, what)) is not None:
         if type(data) is TensorDataset:
             return TensorDataset(*(each[torch.as_tensor(chosen)] for each in data.tensors)), None
         return Subset(data, chosen), None
-    if what != "train":
-        return data, None
-    own = batches if batches is not None and type(batches) is not BatchSampler else sampler
-    if type(own) is WeightedRandomSampler and len(own.weights) == len(data) and own.replacement:  # type: ignore[arg-type]
-        return data, own.weights
-    if type(own) not in _UNIFORM:
-        warnings.warn(
-            f"the {type(own).__name__} of `{what}` is not used: workers draw each sample once in an epoch. To draw some"
-            " more often, use a WeightedRandomSampler with replacement",
-            QuorateWarning,
-            stacklevel=2,
-        )
-    return data, None
+    sampler = _find_sampler(loader)
+    return data, sampler.weights if what == "train" and _has_weights(sampler, data) else None
 
 
 def _collect_labels(samples: list[Any]) -> Tensor | None:

@@ -193,7 +193,8 @@ class LossWeights:
     def assumed(self) -> Normalizers | None:
         """The normalisers assumed for every batch of data that is not in memory.
 
-        The value is None for data in memory, or if the sampled examples don't all agree.
+        The value is None for data in memory, or if the sampled examples don't all agree. If a rare sample has
+        another number of labels, each label still has the weight of any other, so the objective is the same.
         """
         terms = self.terms
         if self._data.in_memory or not terms or not self._read or any(e.varies or e.count is None for e in terms):
@@ -232,22 +233,10 @@ class LossWeights:
         """Return for each term whether it is a mean over zero labels in a batch."""
         return [not (term.is_sum or each) for term, each in zip(self.terms, whole.per_sample, strict=True)]
 
-    def warn(self, whole: Normalizers, is_neutral: bool) -> None:
-        """Warn once about a batch without any label, and once about a batch that contradicts the assumed normalisers.
-
-        Args:
-            is_neutral: whether all weights of a part of the batch were 1.
-        """
-        text = None
-        if whole.assumed and not is_neutral:
-            text = (
-                "some samples have a different number of labels than those checked before the run, so the gradients of"
-                " their steps are slightly too small or too large; to have the labels counted in every step, give the"
-                " loss the attribute `normalizer`, a function from the targets to that number"
-            )
-        elif all(self.are_empty(whole)):
-            text = "all labels of a batch are ignored: its loss and gradient count as 0, where PyTorch's loss is NaN"
-        if text is not None and text not in self._warnings:
+    def warn(self, whole: Normalizers) -> None:
+        """Warn once about a batch without any label."""
+        text = "all labels of a batch are ignored: its loss and gradient count as 0, where PyTorch's loss is NaN"
+        if all(self.are_empty(whole)) and text not in self._warnings:
             self._warnings.add(text)
             warnings.warn(QuorateWarning(text), stacklevel=2)
 

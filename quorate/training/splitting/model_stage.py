@@ -255,7 +255,7 @@ class ModelStage:
         with (weighting := Weighting(weights.terms, y, batch.size, batch.normalizers)):
             loss = self._objective.loss(output, y)
         loss = require_scalar(weighting.finish(loss, output))
-        weights.warn(batch.normalizers, weighting.is_neutral)
+        weights.warn(batch.normalizers)
         return loss
 
     def _run_units(self, part: int, x: Any, batch: Batch) -> Any:

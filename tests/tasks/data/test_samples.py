@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 
 import numpy as np
@@ -14,7 +15,6 @@ from torch.utils.data import (
     DataLoader,
     Dataset,
     IterableDataset,
-    SequentialSampler,
     Subset,
     SubsetRandomSampler,
     TensorDataset,
@@ -26,6 +26,7 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.prng import Rand
 from quorate.core.registry import attribute
 from quorate.tasks import Data, Task, accuracy, accuracy_of_probabilities
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.data.samples import Samples, convert_to_data
 from quorate.tasks.partitions import class_indices
 from tests.tiny import randn, training
@@ -284,12 +285,44 @@ def test_a_weighted_sampler_decides_how_often_workers_draw_a_sample(wrapped):
     assert float(drawn[2] / drawn[1]) == pytest.approx(3, rel=0.2)
 
 
-def test_a_user_defined_sampler_is_named():
-    class Backwards(SequentialSampler):
-        pass
+class Draws:
+    """A sampler whose epochs come from a function."""
 
-    loader = DataLoader(TensorDataset(X, Y), sampler=Backwards(X))
-    with pytest.warns(QuorateWarning, match="the Backwards of `train` is not used"):
+    def __init__(self, draw):
+        self.draw = draw
+
+    def __iter__(self):
+        return iter(self.draw())
+
+
+def shuffle(indices):
+    return torch.tensor(indices)[torch.randperm(len(indices))].tolist()
+
+
+@pytest.mark.parametrize("what", ["train", "test"])
+@pytest.mark.parametrize(
+    ("option", "draw", "used"),
+    [
+        ("sampler", lambda: reversed(range(10)), range(10)),
+        ("sampler", lambda: itertools.cycle(range(10)), range(10)),
+        ("sampler", lambda: shuffle([7, 2, 4]), [2, 4, 7]),
+        ("sampler", lambda: shuffle([*range(10), 9, 9]), [*range(10), 9, 9]),
+        ("batch_sampler", lambda: torch.randperm(10)[:8].view(2, 4).tolist(), range(10)),
+        ("batch_sampler", lambda: [[5, 1], [3]], [1, 3, 5]),
+    ],
+    ids=["another order", "endless", "subset", "oversampled", "last batch dropped", "subset in batches"],
+)
+def test_a_user_defined_sampler_decides_which_samples_are_used(option, draw, used, what):
+    torch.manual_seed(0)
+    loader = DataLoader(TensorDataset(torch.arange(10.0), torch.arange(10)), **{option: Draws(draw)})
+    assert convert_to_data(loader, what).y.tolist() == list(used)
+
+
+def test_a_sampler_that_workers_cannot_reproduce_is_refused_except_in_a_stored_run():
+    loader = DataLoader(TensorDataset(X, Y), sampler=Draws(lambda: torch.randint(20, (40,))))
+    with pytest.raises(DataError, match=r"the Draws of `train` draws other samples.*\nhint: .*WeightedRandomSampler"):
+        convert_to_data(loader, "train")
+    with use_split_options(SplitOptions(before_0_10=True)):
         assert torch.equal(convert_to_data(loader, "train").x, X)
 
 
