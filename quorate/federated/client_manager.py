@@ -98,7 +98,7 @@ class ClientManager:
             self._secure = self._proofs
         elif protected is not None:
             accept = self._accept_or_reject
-            self._secure = SecureRounds(server, protected, settings.patience, most or replies, discounted, accept)
+            self._secure = SecureRounds(server, protected, settings, most or replies, discounted, accept)
         share = settings.audits / replies
         self._audits: Audits | UploadAudits | None
         self._restarted_round = 0

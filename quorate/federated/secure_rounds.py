@@ -24,6 +24,7 @@ from quorate.federated.protected_updates import (
     ProtectedUpdates,
     Revealed,
 )
+from quorate.federated.round_settings import RoundSettings
 from quorate.federated.rounding_monitor import RoundingMonitor
 from quorate.federated.weight_unit import WeightUnit
 from quorate.privacy.secure_aggregation import (
@@ -50,7 +51,7 @@ class SecureRounds:
     Args:
         server: the engine's `Server`.
         protected: how updates are encoded and protected.
-        patience: seconds that clients have to reply to a protocol request.
+        settings: the program's round settings; clients have `patience` seconds to reply to a protocol request.
         most: maximum number of updates in a sum.
         discounted: whether updates may be weighted by their staleness.
         accept: function that accepts or rejects a reply to a training request, and returns whether it was accepted.
@@ -60,19 +61,19 @@ class SecureRounds:
         self,
         server: Server,
         protected: ProtectedUpdates,
-        patience: float,
+        settings: RoundSettings,
         most: int,
         discounted: bool,
         accept: Callable[[Reply], bool],
     ) -> None:
         """Set up the server's side of secure aggregation, for sums of at most `most` updates."""
-        self._server, self._protected, self._patience = server, protected, patience
+        self._server, self._protected, self._patience = server, protected, settings.patience
         self._weight = MAX_WEIGHT if discounted else 1
         self._terms = most * self._weight
         self.unit = WeightUnit(server, protected, discounted)
         self.backlog = find_backlog(server)
         self._accept, self._settled, self._stash = accept, self.backlog.settled, self.backlog.replies
-        self._rounding = RoundingMonitor(protected.settings)
+        self._rounding = RoundingMonitor(protected.settings, settings.rounds)
         self._announcement: Mapping[str, Message] = {}
         self._last: tuple[Mapping[str, Message], Mapping[str, Message]] | None = None
         self._reasons: list[str] = []

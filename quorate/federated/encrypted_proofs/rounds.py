@@ -109,7 +109,7 @@ class ProvenRounds(SecureRounds):
     ) -> None:
         """Set up secure-aggregation rounds that check each upload's encrypted proof with the key holder."""
         assert isinstance(updates, ProvenUpdates)
-        super().__init__(server, updates, settings.patience, most, False, accept)
+        super().__init__(server, updates, settings, most, False, accept)
         self._updates, self._local, self._holder = updates, settings.local, updates.proofs.key_holder
         self.unit = _BoundedUnit(server, updates, mixes_rounds=False)
         self._keys_message: Message | None = None
