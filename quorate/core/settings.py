@@ -178,15 +178,15 @@ class EarlyStoppingSettings(_Settings):
         patience: number of consecutive evaluations without improvement after which the run ends; 0: never end early.
         mode: "max" if higher values of the metric are better, "min" if lower ones are; "auto": inferred from the
             metric's attribute `higher_is_better` or from its well-known name.
-        validation: fraction of the training data that is held out to select the model, such as 0.1; in a federation, of
-            each client's data. A task's own validation data take precedence. Without either, the model is selected on
-            the test data, which makes the test metrics optimistic.
+        validation: fraction of the training data that is held out to select the model; in a federation, of each
+            client's data. None: 0.1. A task's own validation data take precedence. With 0, the model is selected on the
+            test data, whose metrics are then marked as optimistic.
     """
 
     metric: str | None = None
     patience: int = Field(default=5, ge=0)
     mode: Literal["auto", "min", "max"] = "auto"
-    validation: float | None = Field(default=None, gt=0, lt=1)
+    validation: float | None = Field(default=None, ge=0, lt=1)
 
     @model_validator(mode="after")
     def _require_metric(self) -> Self:
@@ -480,8 +480,8 @@ class PrivacySettings(_Settings):
             auditor.
         bits: bits per element of a protected update. With 16, the mean update is rounded to multiples of about
             `value_range` x `cohort` / 2^15, divided by the sum of the weights, of which the largest is 0.5 to 1. With
-            the default `value_range`, 8 ruins most models. The server warns if the rounding error exceeds 25 % of the
-            update.
+            the default `value_range`, 8 ruins most models. The server stops if the rounding error exceeds 25 % of the
+            first rounds' updates.
         value_range: largest absolute value of an entry of a protected update; running statistics are not limited.
         clip_norm: largest Euclidean norm of a client's update; larger updates are clipped to it.
         clip_quantile: adapt `clip_norm` to this quantile of the updates' norms, 0.5 for the median; None: it is fixed.

@@ -33,10 +33,7 @@ _NEVER_EVALUATED = (
 _NEVER_MEASURED = (
     "[early_stopping] had no effect, because no evaluation produced a value for `{}`; the result is the last model"
 )
-_ON_TEST_DATA = (
-    "early stopping selects the model on {}, so the metrics on these data are optimistic; add validation = 0.1 to"
-    " [early_stopping] to select it on a held-out part of the training data"
-)
+_ON_TEST_DATA = "without validation data, early stopping selects the model on {}, so their metrics are optimistic"
 
 
 class TrainingEnded(Exception):

@@ -80,7 +80,7 @@ SYNCHRONOUS = [
     ({"program": STEPS | {"name": "coded_sgd"}, "code": {"name": "repetition"}, "workers": 4}, "not a multiple of 3"),
     ({"optimizer": {"name": "muon", "ns_steps": 0}}, "Invalid ns_steps value: 0"),
     (
-        _task("without_test") | {"early_stopping": {"metric": "loss"}},
+        _task("without_test") | {"early_stopping": {"metric": "loss", "validation": 0}},
         "the task measures nothing, as it has no test data",
     ),
     ({"cluster": {"event": [{"kind": "crash", "ranks": [0, 1, 2], "at": 0.001}]}}, "leaves no worker"),

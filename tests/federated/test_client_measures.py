@@ -61,13 +61,13 @@ def test_a_training_ends_when_its_clients_measure_no_better_model(tmp_path):
     assert len(rounds) == 4
     assert facts["ended_early"].startswith("the clients' accuracy has not improved for 3 rounds")
     assert facts["status"] == "finished"
-    assert facts["result"]["selected_on"] == "test"
+    assert facts["result"]["selected_on"] == "validation"
     assert 0 <= lines[-1]["clients_accuracy"] <= 1
 
 
 @pytest.mark.integration
 def test_the_result_is_the_model_that_clients_have_measured_best(tmp_path):
-    facts, lines, _ = run(tmp_path, rounds=12, lr=0.5)
+    facts, lines, _ = run(tmp_path, rounds=12, lr=0.5, stopping="validation = 0")
     best = max(lines[-1]["last_clients_accuracy"], *(line["clients_accuracy"] for line in lines))
     assert facts["comparison"]["federated"]["mean"] == pytest.approx(best, abs=1e-3)
     assert best > 0.8

@@ -11,6 +11,7 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
+from quorate.core.release_rules import RULES_OF_0_9
 from quorate.core.settings import EarlyStoppingSettings
 from quorate.runs import run as runs
 from quorate.runs import run_folder
@@ -149,15 +150,22 @@ def test_on_random_labels_only_a_selection_on_test_data_seems_to_gain(tmp_path):
             found.append(runs.simulate(recipe, 2, tmp_path / f"{len(found)}-{len(more)}")["accuracy"])
         return sum(found) / 2
 
-    assert mean_accuracy(validation=0.2) == pytest.approx(0.5)
-    assert mean_accuracy() > 0.55
+    assert mean_accuracy() == pytest.approx(0.5)
+    assert mean_accuracy(validation=0) > 0.55
+
+
+def test_a_tenth_is_held_out_by_default_except_in_a_run_of_0_9():
+    recipe = recipe_for(noisy_task(), {"metric": "loss"})
+    new, stored = (each.task(None) for each in (recipe, replace(recipe, run_rules=RULES_OF_0_9)))
+    assert (len(new.train), len(new.validation)) == (90, 10)
+    assert (len(stored.train), stored.validation) == (100, None)
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("stopping", "tables", "words", "selected_on"),
     [
-        ({"metric": "loss"}, {}, "optimistic; add validation = 0.1", "test"),
+        ({"metric": "loss", "validation": 0}, {}, "their metrics are optimistic", "test"),
         ({"patience": 2}, {}, "no effect, because it has no `metric`", None),
         ({"metric": "loss"}, {"record": {"evaluate": 0}}, "not evaluated before the last step", None),
     ],

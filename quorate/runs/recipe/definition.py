@@ -65,6 +65,7 @@ if TYPE_CHECKING:
 
 Seed = Annotated[int, Field(ge=0, lt=limits.SEED + 1)]
 
+_VALIDATION_SHARE = 0.1  # of the training data, unless [early_stopping] sets `validation`
 _EXACT_UP_TO = 16  # workers, unless [simulator] sets `batching`
 SETTINGS: dict[str, type[BaseModel]] = {
     "cluster": Cluster,
@@ -340,6 +341,10 @@ class Recipe:
         The returned settings keep what clients must hold out.
         """
         stopping = self.early_stopping
+        share = stopping.validation
+        if share is None and stopping.metric is not None and not self.rules.before_0_10:
+            share = _VALIDATION_SHARE
+        stopping = stopping.model_copy(update={"validation": share or None})
         tuning = self.tables["task"].get(builders.VALIDATION_SHARE)
         if tuning is None and stopping.validation is None:
             return task, stopping

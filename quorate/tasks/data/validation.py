@@ -114,5 +114,6 @@ def _require_rows(task: Any) -> None:
     """Raise `RecipeError` unless the task's training data consist of separate samples that can be split."""
     if not isinstance(task, Task) or type(task.train) not in (Data, Samples, CompactData, TokenRows):
         raise RecipeError(
-            "`validation` needs data with one sample per row, which this task does not have", "leave out `validation`"
+            "validation data can be held out only from data with one sample per row, which this task does not have",
+            "give `Task(validation=...)`, or leave out `validation`; in [early_stopping], write validation = 0",
         )

@@ -315,7 +315,7 @@ def check_early_stopping(row, factors, patience, mode="auto"):
         settings["optimizer"] = {"name": f"{TASKS}:make_wandering_optimizer", "lr": LR, "factors": factors}
     else:
         settings["learning_rate"] = {"name": f"{TASKS}:listed", "factors": factors}
-    stopping = {"early_stopping": {"metric": "loss", "patience": patience, "mode": mode}}
+    stopping = {"early_stopping": {"metric": "loss", "patience": patience, "mode": mode, "validation": 0}}
     model = row.run(settings | stopping).model
     sign = -1 if mode == "max" else 1
     best = math.inf

@@ -234,7 +234,7 @@ def _offer(draw, folder, rules):
 
 
 def _early_stopping(task, rounds):
-    return {"metric": _measure(task), "patience": 2} | {1: {}, 2: {"validation": 0.1}, 3: {"validation": 0.4}}[rounds]
+    return {"metric": _measure(task), "patience": 2, "validation": {1: 0, 2: 0.1, 3: 0.4}[rounds]}
 
 
 def _measure(task):
