@@ -12,8 +12,8 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import RecipeError, RunError
+from quorate.exchange.codecs.fp16 import Fp16
 from quorate.exchange.codecs.int8 import Int8
-from quorate.exchange.codecs.top_k import TopK
 from quorate.runs import run_folder
 from quorate.runs.run import simulate
 from tests.commands import write_recipe
@@ -88,7 +88,7 @@ def test_recipes_are_compared_and_swept_by_several_seeds(tmp_path, monkeypatch):
 @pytest.mark.integration
 def test_a_sweep_takes_components_as_objects(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    codecs = [Int8(), TopK(ratio=0.1)]
+    codecs = [Int8(), Fp16()]
     swept = quorate.sweep("first_run", {"codec": codecs}, seeds=2, simulate=2, program=SHORT, processes=1)
     assert swept.frame()["codec"].n_unique() == swept.frame()["bytes"].n_unique() == 2
     swept.write("codecs.tex")

@@ -52,7 +52,7 @@ def extreme_compression(rng: random.Random, t: Training) -> str | None:
     if t.program == "gossip" or {"privacy", "robust_aggregator"} & set(t.traits):
         return None
     name, ratio = rng.choice(["top_k", "random_k"]), draw_between(rng, 0.001, 0.01)
-    t.recipe["codec"] = [{"name": name, "ratio": ratio}]
+    t.recipe["codec"] = [{"name": "error_feedback", "decay": 0.0}, {"name": name, "ratio": ratio}]
     return f"{name} with ratio {ratio}, without error feedback"
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.core.errors import RunError
 from quorate.core.messages import Visibility, require
 from quorate.core.prng import StepContext
 from quorate.exchange.adversary import Adversary
@@ -24,6 +25,7 @@ from quorate.exchange.aggregators import (
     peer_settings,
     runtime_arguments,
     trusted_argument,
+    trusted_rank,
     trusting,
 )
 from quorate.exchange.outlier_scores import OutlierScores, scores
@@ -130,17 +132,20 @@ def combine(
         adversary: the attack that forges the updates of some workers.
         on_scores: a callback that receives the workers' outlier scores.
         tensors: the entries of each of the model's parameter tensors; None if they are not known.
+
+    Raises:
+        RunError: if the aggregator trusts a worker whose update is not among them.
     """
     if "tensors" in runtime_arguments(aggregator):
         rule: Callable[..., Tensor] = aggregator
         aggregator = partial(rule, tensors=tensors)  # bound here, since attackers try their forgeries on the rule
-    if peer is not None and peer in ranks:
-        aggregator = trusting(aggregator, ranks.index(peer))
     if adversary is not None:
-        updates, present = _inject_forgeries(adversary, aggregator, updates, at, ranks, last, peer)
+        attacked = _locate_trusted_update(aggregator, ranks, at, peer)
+        updates, present = _inject_forgeries(adversary, attacked, updates, at, ranks, last, peer)
         ranks = [ranks[place] for place in present]
         if weights is not None:
             weights = [weights[place] for place in present]
+    aggregator = _locate_trusted_update(aggregator, ranks, at, peer)
     stacked = torch.stack(list(updates))
     by_row = None
     if weights is not None:
@@ -153,6 +158,26 @@ def combine(
     if on_scores is not None:
         on_scores(OutlierScores(at, tuple(ranks), lambda: scores(stacked, combined), peer_to_peer=peer is not None))
     return combined
+
+
+def _locate_trusted_update(
+    aggregator: Aggregator, ranks: Sequence[int], at: StepContext, peer: int | None
+) -> Aggregator:
+    """Return the aggregator with the row of the trusted worker's update; unchanged if it trusts nobody."""
+    name = trusted_argument(aggregator)
+    if name is None:
+        return aggregator
+    trusted = trusted_rank(aggregator) if peer is None else peer
+    rows = [row for row, rank in enumerate(ranks) if rank == trusted]
+    if not rows:
+        raise RunError(
+            f"step {at.step + 1} has no update of worker {trusted}, which `{aggregator_name(aggregator)}` trusts",
+            'resume the run with that worker, or start one with name = "caf" in [aggregator], which trusts nobody',
+        )
+    row = rows[-1]  # a late update of the same worker comes first
+    rule: Callable[..., Tensor] = aggregator
+    located: Aggregator = partial(rule, **{name: row}) if peer is None else trusting(aggregator, row)
+    return located
 
 
 def _inject_forgeries(

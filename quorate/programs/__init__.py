@@ -139,6 +139,7 @@ class Plan:
         round_updates: The updates that the aggregator combines at a time; None: one of each trainer.
         replica_groups: The sets of servers that hold copies of the same state. The run and its checkpoints need only
             one server of each set.
+        corrects_codec: Later messages make up for what the codec has left out, so it needs no `error_feedback`.
         step_samples: The samples of a step, of all trainers together; None: each has one `batch`.
     """
 
@@ -186,6 +187,7 @@ class Plan:
     round_updates: int | None = None
     replica_groups: tuple[tuple[int, ...], ...] = ()
     step_samples: int | None = None
+    corrects_codec: bool = False
 
     def __post_init__(self) -> None:
         """Derive `workload` from the plan's flags if it is not given; the default is "replicated"."""

@@ -103,7 +103,7 @@ def _plan(
             ),
             ("results", results),
             ("data", "every worker reads all of it, whatever the partition"),
-            *([] if exchange is None else _outvoting_warning(code, exchange, size)),
+            *([] if exchange is None else _describe_outvoting(code, exchange, size)),
         ),
         sends_gradients=True,
         recombines_gradients=True,
@@ -137,10 +137,15 @@ def _find_problem(code: Code, workers: int) -> str | None:
     return None
 
 
-def _outvoting_warning(code: Code, exchange: Exchange, size: int) -> list[tuple[str, str]]:
+def _describe_outvoting(code: Code, exchange: Exchange, size: int) -> list[tuple[str, str]]:
     """Return a summary line if a group has more Byzantine workers than the code withstands; else an empty list."""
-    byzantine = exchange.adversary.byzantine(0, size) if exchange.adversary is not None else ()
-    for group in code.groups(size) if isinstance(code, Repetition) else ():
+    adversary = exchange.adversary
+    if adversary is None or not isinstance(code, Repetition):
+        return []
+    if adversary.resample_each_step and adversary.f > code.s:
+        return [("attack", f"{adversary.f} Byzantine workers, drawn anew in each step, can outvote s = {code.s}")]
+    byzantine = adversary.byzantine(adversary.start, size)
+    for group in code.groups(size):
         forging = [rank for rank in group if rank in byzantine]
         if len(forging) > code.s:
             return [

@@ -77,6 +77,7 @@ def _plan(
         summary=(("center", f"moving rate {beta:g}, updated {when}{stable}"),),
         sends_gradients=False,
         exchange_use=use,
+        corrects_codec=True,
         idle_settings=idle,
     )
 

@@ -18,8 +18,9 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.metrics import read_directions
 from quorate.core.trees import branch
+from quorate.exchange.aggregators import trusted_rank
 from quorate.exchange.exchange import Exchange
-from quorate.federated import ClientFailure, Reply, Request, Server
+from quorate.federated import ClientFailure, NoClientsLeft, Reply, Request, Server
 from quorate.federated.auditing.audits import check_audits, planned_audits
 from quorate.federated.client_manager import ClientManager, require_averaging
 from quorate.federated.client_measures import METRIC, BestModel
@@ -39,6 +40,7 @@ from quorate.training.training import Training
 
 _BEST = "best"  # in the state of a training that may end early
 _ATTEMPTS = 3  # requests that a client receives in one round at most
+_TRUSTED_ATTEMPTS = 20  # the same for a trusted client, without which the run stops
 _MOST_OVER_SELECTION = 1e9
 
 
@@ -135,7 +137,8 @@ async def federated(
 
     A round ends with `cohort` accepted replies; or with at least `quorum` when `deadline` has passed, or when no
     selected client is left that could reply. With fewer, further clients are selected. Replies are added up in the
-    order of clients, so that the result does not depend on the order in which they arrive.
+    order of clients, so that the result does not depend on the order in which they arrive. If the aggregator trusts a
+    client, each round selects it, and waits for its reply.
 
     Args:
         settings: the settings that all federated programs share.
@@ -169,7 +172,7 @@ async def federated(
     model = clients.model
     quorum = max(quorum, check_privacy(exchange, settings, server.size, cohort, accepts_late))
     drawn = selection_name(settings.selection) == "poisson"
-    policy = RoundPolicy(cohort, over_selection, quorum, max_staleness, drawn)
+    policy = RoundPolicy(cohort, over_selection, quorum, max_staleness, drawn, trusted_rank(exchange.aggregator))
     stopping = training.task.early_stopping
     if stopping.metric:
         stopping = stopping.with_direction(read_directions(training.task.metrics))
@@ -257,6 +260,7 @@ class RoundPolicy:
         quorum: minimum number of replies.
         max_staleness: rounds that an accepted reply may be late.
         drawn: the number of selected clients is random: all of them are waited for, and nobody replaces them.
+        trusted: the client that the aggregator trusts, without whose reply no round ends.
     """
 
     cohort: int
@@ -264,6 +268,7 @@ class RoundPolicy:
     quorum: int
     max_staleness: int
     drawn: bool = False
+    trusted: int | None = None
 
 
 @dataclass
@@ -323,9 +328,11 @@ class Round:
         """Send requests and take replies until the round ends.
 
         Raises:
-            NoClientsLeft: if fewer than `quorum` clients reply.
+            NoClientsLeft: if fewer than `quorum` clients reply, or the trusted one does not.
         """
         await self._collect()
+        if self.policy.trusted is not None:
+            await self._wait_for_trusted(self.policy.trusted)
         while self.clients.checks_proofs:
             self.clients.record_missed_deadline(sorted(self.pending))
             self.server.release(sorted(self.pending), self.number)  # the key holder may be among the stragglers
@@ -337,6 +344,36 @@ class Round:
             for _ in rejected:
                 self._replace_excluded()
             await self._collect()
+
+    async def _wait_for_trusted(self, trusted: int) -> None:
+        """Wait for the trusted client's reply, even beyond the deadline, and ask it again if it has dropped out.
+
+        Raises:
+            NoClientsLeft: if it does not reply for `patience` seconds, keeps failing, or its reply is rejected.
+        """
+        server, settings = self.server, self.clients.settings
+        until = server.now() + settings.patience
+        while trusted not in self.settled:
+            if trusted in self.pending:
+                # One that is at work has the usual time, even if that is longer than the patience.
+                reply = await self.clients.reply(max(until, server.now() + settings.deadline))
+                if reply is not None:
+                    self._handle_reply(reply)
+                elif server.now() < until:
+                    self.pending.clear()
+                else:
+                    break
+            elif self.attempts.get(trusted, 0) >= _TRUSTED_ATTEMPTS:
+                break
+            elif trusted in self.clients.candidates(self.settled):
+                self._send([trusted])
+            elif not await server.arrivals(until):
+                break
+        if all(reply.client != trusted for reply in self.replies):
+            raise NoClientsLeft(
+                f"round {self.number + 1} has no valid reply of client {trusted}, which the aggregator trusts",
+                f"start client {trusted}, or raise `patience`; or trust a client that stays, by `own` in [aggregator]",
+            )
 
     def _needs_replies(self) -> bool:
         """Return whether the round would take another reply."""
@@ -439,8 +476,16 @@ class Round:
                     raise self.clients.no_clients_left(self.number)
 
     def _select(self, candidates: list[int], count: int) -> None:
-        """Select `count` of the candidates, and send them the round's request."""
-        self._send(self.clients.select(candidates, count, self.number, sum(self.attempts.values())))
+        """Select `count` of the candidates, the trusted client among them, and send them the round's request."""
+        selected = []
+        trusted = self.policy.trusted
+        if trusted is not None and trusted in candidates and count < len(candidates):
+            selected.append(trusted)
+            candidates = [client for client in candidates if client != trusted]
+            count -= 1
+        if count:
+            selected += self.clients.select(candidates, count, self.number, sum(self.attempts.values()))
+        self._send(selected)
 
     def _send(self, selected: Sequence[int]) -> None:
         """Send the round's request to clients, and mark them as pending."""

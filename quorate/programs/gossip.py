@@ -82,7 +82,14 @@ def _plan(
     chosen = consensus_step or default_consensus_step(codec)
     hint = "" if consensus_step else "; tune it by `consensus_step` in [program]"
     summary += (("consensus step", f"{chosen:.3g} of the way to the neighbours' public copies{hint}"),)
-    return replace(plan, uses_point_to_point=True, summary=summary, exchange_use=ExchangeUse.ENCODE, idle_settings={})
+    return replace(
+        plan,
+        uses_point_to_point=True,
+        summary=summary,
+        exchange_use=ExchangeUse.ENCODE,
+        idle_settings={},
+        corrects_codec=True,
+    )
 
 
 def default_consensus_step(codec: Codec, d: int = 1 << 20) -> float:

@@ -84,6 +84,7 @@ def _plan(size: int, *, steps: int = 1, rule: str = "auto", exchange: Exchange |
         replaceable=False,
         exchange_use=ExchangeUse.ENCODE | ExchangeUse.COMBINE,
         idle_settings=idle,
+        corrects_codec=True,
     )
 
 

@@ -74,7 +74,7 @@ def _plan(
                 f"`scatter` cuts messages into shards, which those of {exchange.codec} don't allow",
                 'use the codec "sparse_sign", "int2" or "int4"',
             )
-    return Plan(size, sends_gradients=False, exchange_use=ExchangeUse.ENCODE)
+    return Plan(size, sends_gradients=False, exchange_use=ExchangeUse.ENCODE, corrects_codec=True)
 
 
 async def _average(

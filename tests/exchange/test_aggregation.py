@@ -9,6 +9,7 @@ import torch
 
 from quorate.attacks import Adversary
 from quorate.attacks.sign_flip import SignFlip
+from quorate.core.errors import RunError
 from quorate.core.messages import Incompatible, Visibility
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.aggregation import PreAggregatedRule, combine
@@ -116,3 +117,13 @@ def test_bucketing_lowers_the_tolerated_number_of_byzantine_workers():
     rule = PreAggregatedRule((partial(bucketing, size=2),), partial(trimmed_mean, f=1))
     assert [max_byzantine(rule, n) for n in (4, 5, 9, 10, 11)] == [0, 1, 2, 2, 2]
     assert max_byzantine(PreAggregatedRule((partial(norm_clipping, radius=1.0),), partial(trimmed_mean, f=1)), 9) == 4
+
+
+@pytest.mark.parametrize("wrap", [lambda rule: rule, lambda rule: PreAggregatedRule((), rule)])
+def test_the_trusted_worker_is_found_by_its_rank(wrap):
+    rule = wrap(partial(monna, f=1, own=4))
+    updates = [torch.tensor([each]) for each in (100.0, 1.0, 3.0)]
+    assert combine(rule, updates, None, AT, [1, 2, 4]).tolist() == [2.0]
+    assert combine(rule, updates, None, AT, [4, 5, 6]).tolist() == [51.5]
+    with pytest.raises(RunError, match=r"has no update of worker 4, which `monna` trusts"):
+        combine(rule, updates, None, AT, [1, 2, 3])

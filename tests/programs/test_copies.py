@@ -20,6 +20,7 @@ from quorate.loops.group.loop_state import RESUMABLE
 from quorate.loops.settings import IN_LOOPS, LoopSettings
 from quorate.proofs.state import digest_of_state
 from quorate.runs.loss_notes import joins_batches
+from quorate.runs.preparation.exchange_checks import is_biased
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.runs.special_parameters import check_parameters
 from tests.exchange.codecs.laws import of_name
@@ -154,7 +155,8 @@ def test_copied_codec_agrees(name):
     if "codec" in settings:
         codecs.append({"name": "top_k"})
     tables = make_recipe("synchronous_sgd", codec=codecs, task=UNUSED["task"], **NO_SELF_CHECK)
-    assert assert_copy_agrees(train, tables, "codec")
+    feedback = [{"name": "error_feedback"}] if is_biased(read(tables).exchange.codec) else []
+    assert assert_copy_agrees(train, tables | {"codec": feedback + codecs}, "codec")
     assert_copy_agrees(lambda each: encoding_seconds(read(each).exchange.codec, 1000), tables, "codec")
     assert_copy_agrees(check, tables | {"sparse_collective": {"name": "tree"}}, "codec")
     for program in ("gossip", "ad_psgd", "sharded_sgd", "federated"):

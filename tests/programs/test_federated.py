@@ -8,6 +8,8 @@ import pytest
 import torch
 
 from quorate.core.errors import RecipeError, RunError
+from quorate.exchange.aggregators.fltrust import fltrust
+from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, InMemoryReply, NoClientsLeft
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.scaffold import Scaffold
@@ -262,3 +264,37 @@ name = "power_sgd"
 def test_a_codec_with_collectives_of_its_own_is_refused_before_a_run():
     with pytest.raises(RecipeError, match="power_sgd needs collectives of all workers"):
         parse(OWN_COLLECTIVE, "federated", Path())
+
+
+TRUSTS_2 = Exchange(aggregator=partial(fltrust, f=1, own=2))
+
+
+def reply_with_attacker_0(client, request):
+    return answer(client, request, value=1.0 if client else -100.0)
+
+
+def test_the_trusted_client_is_in_every_cohort():
+    server = Scripted(lambda client, request: Does(1.0, reply_with_attacker_0(client, request)))
+    parameters = run(federated, server, rounds=10, cohort=3, exchange=TRUSTS_2)
+    assert all(len(asked(server, round)) == 3 and 2 in asked(server, round) for round in range(10))
+    assert {client for client, _ in server.requests} == set(ALL)
+    torch.testing.assert_close(MADE.initial() - parameters, torch.full_like(parameters, 10.0))
+
+
+@pytest.mark.parametrize("trouble", ["slow", "fails once", "comes late"])
+def test_a_round_waits_for_the_trusted_client(trouble):
+    def script(client, request):
+        if client == 2 and trouble == "fails once" and asked(server, 0).count(2) == 1:
+            return Does(1.0, ClientFailure(2, 0, "it has dropped out"))
+        return Does(20.0 if client == 2 and trouble == "slow" else 1.0, reply_with_attacker_0(client, request))
+
+    server = Scripted(script, [30.0 if each == 2 and trouble == "comes late" else 0.0 for each in ALL])
+    parameters = run(federated, server, rounds=1, cohort=SIZE, deadline=5.0, gathering=0.0, exchange=TRUSTS_2)
+    torch.testing.assert_close(MADE.initial() - parameters, torch.ones_like(parameters))
+
+
+def test_a_run_stops_if_the_trusted_client_stays_away():
+    server = Scripted(comes=[math.inf if each == 2 else 0.0 for each in ALL])
+    with pytest.raises(NoClientsLeft, match="no valid reply of client 2, which the aggregator trusts"):
+        run(federated, server, rounds=1, cohort=3, exchange=TRUSTS_2)
+    assert server.commits == []

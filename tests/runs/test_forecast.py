@@ -78,7 +78,7 @@ def test_large_models_are_forecast_from_even_fewer_steps(ready, tmp_path, monkey
         ("gossip", {"codec": [{"name": "top_k"}]}),
         ("parameter_server", {"codec": [{"name": "int8"}]}),
         ("split_learning", {"codec": [{"name": "int8"}]}),
-        ("federated/fed_avg", {"codec": [{"name": "top_k"}], "program": {"name": "federated", "rounds": 6}}),
+        ("federated/fed_avg", {"codec": [{"name": "int8"}], "program": {"name": "federated", "rounds": 6}}),
     ],
 )
 def test_encoding_takes_time_in_programs_of_every_kind(ready, changes, tmp_path):

@@ -64,20 +64,9 @@ def test_a_federation_records_the_distribution_of_its_aggregated_updates(tmp_pat
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    ("changes", "cause"),
-    [
-        (
-            {"program": {"name": "coded_sgd", "steps": 2}, "code": {"name": "repetition", "s": 1}, "workers": 9},
-            "2 Byzantine workers in one group, ranks [6, 7, 8], outvote s = 1",
-        ),
-        (
-            {"program": {"name": "synchronous_sgd", "steps": 2}, "aggregator": {"name": "trimmed_mean", "f": 1}},
-            "2 Byzantine workers attack, and `trimmed_mean` withstands 1",
-        ),
-    ],
-)
-def test_a_run_that_too_many_attackers_have_ruined_names_them(changes, cause, tmp_path):
+def test_a_run_that_too_many_attackers_have_ruined_names_them(tmp_path):
+    changes = {"program": {"name": "synchronous_sgd", "steps": 2}, "aggregator": {"name": "trimmed_mean", "f": 1}}
+    cause = "2 Byzantine workers attack, and `trimmed_mean` withstands 1"
     attack = {"attack": {"name": "reversed_gradient", "magnitude": 1e30}, "adversary": {"f": 2}}
     recipe = load(write_recipe(tmp_path, attack | changes))
     with pytest.raises(RunError, match=f"not finite.*: {re.escape(cause)}\nhint: a smaller `f`"):

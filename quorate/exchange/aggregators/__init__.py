@@ -11,14 +11,15 @@ their own. `@given` names those of its keyword arguments that no recipe sets, an
 - `rand`: `Rand`: a stream of the round that all workers share;
 - `tensors`: the slices of the model's parameter tensors in an update, or None if they are not known.
 
-`@trusts` names the argument that holds the row of a trusted update. In peer-to-peer programs each worker trusts its
-own.
+`@trusts` names the argument that holds the row of a trusted update. A recipe sets it to a worker's rank, which is
+replaced in each round by the row of that worker's update. In peer-to-peer programs each worker trusts its own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from inspect import signature
 from typing import Any, Protocol
 
 from torch import Tensor
@@ -85,6 +86,15 @@ def trusting(aggregator: Any, row: int) -> Any:
     """Configure an aggregator to trust the update in `row`, a peer's own; return it unchanged if it trusts none."""
     name = trusted_argument(aggregator)
     return aggregator if name is None else partial(aggregator, **{name: row}, **peer_settings(aggregator))
+
+
+def trusted_rank(aggregator: Any) -> int | None:
+    """Return the rank of the worker that an aggregator is configured to trust; None if it trusts none."""
+    name = trusted_argument(aggregator)
+    if name is None:
+        return None
+    rule = getattr(_unwrap_partial(aggregator), "aggregator", aggregator)  # the one behind pre-aggregators
+    return int(signature(rule).parameters[name].default)
 
 
 def peer_settings(aggregator: Any) -> dict[str, Any]:

@@ -38,8 +38,8 @@ def fltrust(
         weights: (n,), checked and otherwise ignored.
         f: the number of Byzantine updates, up to n - 1; only checked. Updates that are not finite are left out, and
             count among them.
-        own: the trusted row, 0 .. n - 1. If it is Byzantine, the result can be arbitrary. In gossip, each worker trusts
-            its own row instead.
+        own: the trusted row, 0 .. n - 1; in a recipe, the trusted worker's rank. If it is Byzantine, the result can be
+            arbitrary. In gossip, each worker trusts its own row instead.
         count_own: whether the trusted update is part of the mean, with its cosine of 1. If workers' data differ, it
             then outweighs all others. In gossip it always is, because a worker must not discard its own parameters.
 

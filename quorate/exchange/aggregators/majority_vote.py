@@ -37,3 +37,7 @@ def majority_vote(updates: Tensor, weights: Tensor | None = None) -> Tensor:
     for update, vote in zip(updates, votes, strict=True):
         tally.add_(update.sign(), alpha=vote / largest)
     return tally.sign_()
+
+
+# signSGD converges without error feedback, since its vote uses nothing but the signs.
+majority_vote.takes_signs = True  # type: ignore[attr-defined]

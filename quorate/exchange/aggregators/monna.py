@@ -32,8 +32,8 @@ def monna(updates: Tensor, weights: Tensor | None = None, *, f: int, own: int = 
         weights: (n,), checked and otherwise ignored.
         f: the number of Byzantine updates, n >= 2f + 1. Updates that are not finite are left out, and count among
             them.
-        own: the trusted row, 0 .. n - 1. If it is Byzantine, the result can be arbitrary. In gossip, each worker trusts
-            its own row instead.
+        own: the trusted row, 0 .. n - 1; in a recipe, the trusted worker's rank. If it is Byzantine, the result can be
+            arbitrary. In gossip, each worker trusts its own row instead.
 
     Returns:
         (d,), of the updates' dtype. Of equally distant updates, the first ones are used.

@@ -73,7 +73,7 @@ class ErrorFeedback:
         codec: the codec that encodes the sum of update and residual.
         momentum: momentum applied to the update, in place of the optimizer's own; from 0 (none) to below 1.
         warm_up: number of steps in which a sparsifier's ratio falls geometrically from a quarter to its own value.
-        decay: the factor by which the residual is multiplied in each step, above 0 and at most 1; SparseLoCo uses 0.95.
+        decay: the factor by which the residual is multiplied in each step; 0 keeps none, and SparseLoCo uses 0.95.
         warm_up_ratios: the sparsifier's ratios in equally long stages of the warm-up, in place of the geometric fall.
             GaussianK's authors use [0.015625, 0.004], for one epoch each.
 
@@ -85,7 +85,7 @@ class ErrorFeedback:
     codec: Codec
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     warm_up: Annotated[int, Field(ge=0)] = 0
-    decay: Annotated[float, Field(gt=0, le=1)] = 1.0
+    decay: Annotated[float, Field(ge=0, le=1)] = 1.0
     warm_up_ratios: Annotated[tuple[Ratio, ...], ADDED] = ()
     unbiased: ClassVar[bool] = False
     keeps_residual: ClassVar[bool] = True

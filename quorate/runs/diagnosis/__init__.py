@@ -68,7 +68,11 @@ def diagnose(
     settings, skill, obstacle = evidence.recipe.diagnosis, evidence.skill(evidence.value), find_obstacle(evidence)
     is_wanted = confirm is not None or (skill < POOR and settings.trials > 0 and os.environ.get(SWITCH) != "0")
     found: dict[str, Any] = {"cause": None, "why": "", "hint": None, "experiments": [], "samples": 0}
-    ending = _UNKNOWN if evidence.guess is not None and skill <= AT_CHANCE else ""
+    ending = ""
+    if evidence.guess is not None and skill <= AT_CHANCE:
+        from quorate.runs.recipe.attackers import too_many_attackers
+
+        ending = too_many_attackers(evidence.recipe, evidence.size) or _UNKNOWN
     try:
         if obstacle is None and (is_wanted or settings.pooled):
             from quorate.runs.diagnosis.experiments import Experiments, _OutOfTime

@@ -165,11 +165,15 @@ def _checks_settings(recipe: Recipe, role: Role) -> bool:
 
 
 def _refuse_unused_settings(recipe: Recipe, size: int, role: Role) -> None:
-    """Refuse a new run with a setting that its program can't use."""
+    """Refuse a new run with a setting that its program can't use, or with which its exchange would go wrong."""
     if not _checks_settings(recipe, role):
         return
     members_change = isinstance(role, Launcher) and role.members is not None
     refuse_unused(recipe, size, members_change)
+    if "code" in recipe.tables or {"codec", "site_codec", "aggregator"} & set(recipe._changed_settings):
+        from quorate.runs.preparation.exchange_checks import require_sound_exchange
+
+        require_sound_exchange(recipe, size, members_change)
 
 
 def _check_idle_settings(recipe: Recipe, size: int, training: PreparedTask, role: Role, report: Report) -> bool:

@@ -80,7 +80,7 @@ def test_noise_of_the_server_hides_the_updates_from_other_clients_only(tmp_path)
 
 @pytest.mark.integration
 def test_codecs_limit_what_the_server_reads(tmp_path):
-    found = played(tmp_path, codec=[{"name": "top_k", "ratio": 0.01}])
+    found = played(tmp_path, codec=[{"name": "error_feedback"}, {"name": "top_k", "ratio": 0.01}])
     for update in found.server[0].updates.values():
         assert 0 < int((update != 0).sum()) <= 0.011 * len(update)
 

@@ -196,9 +196,12 @@ def test_a_lazy_module_is_initialized(tmp_path):
 @pytest.mark.parametrize(
     ("program", "tables"),
     [
-        ({"name": "synchronous_sgd"}, {"codec": [{"name": "sign"}]}),
+        ({"name": "synchronous_sgd"}, {"codec": [{"name": "error_feedback", "decay": 0}, {"name": "sign"}]}),
         ({"name": "synchronous_sgd"}, {"aggregator": {"name": "median", "f": 1}}),
-        ({"name": "parameter_server"}, {"codec": [{"name": "top_k", "ratio": 0.3}]}),
+        (
+            {"name": "parameter_server"},
+            {"codec": [{"name": "error_feedback", "decay": 0}, {"name": "top_k", "ratio": 0.3}]},
+        ),
         ({"name": "sharded_sgd", "shards": "states"}, {"codec": [{"name": "int8"}]}),
         ({"name": "local_sgd"}, {}),
         ({"name": "coded_sgd"}, {"code": {"name": "cyclic", "s": 0}}),

@@ -61,6 +61,12 @@ def test_no_cause_is_named_if_nothing_helps(tmp_path, monkeypatch):
     assert "lr = 5 in [optimizer]: 0.25" in found["why"]
 
 
+def test_attackers_that_the_aggregator_does_not_withstand_are_named_without_experiments(tmp_path, monkeypatch):
+    attack = {"attack": {"name": "reversed_gradient"}, "adversary": {"f": 2}, "aggregator": {"name": "median", "f": 1}}
+    found = diagnosed(tmp_path, monkeypatch, lr=1e-4, workers=3, diagnosis={"trials": 0}, **attack)
+    assert found["conclusion"] == "2 Byzantine workers attack, and `median` withstands 1"
+
+
 @pytest.mark.slow
 def test_no_cause_is_named_if_two_changes_help(tmp_path, monkeypatch):
     uneven = {"partition": {"name": "shards", "per_worker": 1}, "period": {"name": "every", "tau": 40}, "workers": 4}
