@@ -118,7 +118,7 @@ class History:
 
     def _note_packet(self, machine, packet):
         term = packet.header
-        if isinstance(term, Term) and term.noise is not None and (packet.tensors or term.numbers):
+        if isinstance(term, Term) and term.noise is not None and packet.tensors:
             multiplier = self._deviations.pop(machine) * sqrt(term.noise.fewest - 1)  # one party may collude
             is_step = term.topic != "tally"
             rate = self.batch / (self.parties * ROWS) if is_step else 1.0
