@@ -64,11 +64,14 @@ def fit_at_four_sites(folder: Path, task: dict[str, Any], family: str) -> tuple[
 def fit_heart_tables(folder: Path, heart: Path, family: str) -> tuple[pd.DataFrame, int, Any]:
     """Return the federation's coefficients and rounds, and the fit of statsmodels."""
     files = [Path(shutil.copy(each, folder)) for each in sorted(heart.glob("*.data"))]
-    mapping = f'[columns.cp]\nkind = "category"\n\n[columns.num]\n{MAPPINGS.get(family, "")}'
+    mapping = "[columns.trestbps]\nmissing = [0]\n\n"
+    mapping += f'[columns.cp]\nkind = "category"\n\n[columns.num]\n{MAPPINGS.get(family, "")}'
     (folder / "site.toml").write_text(f"header = {[*COLUMNS, 'num']}\n\n{mapping}\n")
     rows = pd.concat(pd.read_csv(each, names=[*COLUMNS, "num"], na_values="?") for each in files)
     rows = rows.assign(
-        cp=rows["cp"].astype(int).astype(str), num=rows["num"].clip(upper=1 if family == "logistic" else 4)
+        trestbps=rows["trestbps"].replace(0, np.nan),
+        cp=rows["cp"].astype(int).astype(str),
+        num=rows["num"].clip(upper=1 if family == "logistic" else 4),
     )
     formula, rows = f"{TARGETS[family]} ~ {' + '.join(PREDICTORS)}", rows.reset_index()
     models = {"logistic": smf.logit, "linear": smf.ols, "poisson": smf.poisson}

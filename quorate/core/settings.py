@@ -330,6 +330,7 @@ class StudySettings(_Settings):
         true_rows: Whether sites with rules train on a table without replacing its rare and extreme values. Their
             operators have to approve that. None: they replace them, but refuse a numeric target, whose predictions
             that would bias.
+        accept: The findings of a regression's checks that are real and don't stop it, such as `["age: range"]`.
     """
 
     folds: int = Field(default=0, ge=0, le=20)
@@ -344,6 +345,7 @@ class StudySettings(_Settings):
     unadjusted: bool | None = None
     risk_at: tuple[float, ...] | None = None
     true_rows: bool | None = None
+    accept: tuple[str, ...] | None = None
 
     @model_validator(mode="after")
     def _require_valid_tables(self) -> Self:

@@ -29,6 +29,8 @@ from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
 from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.statistics import Procedure
+from quorate.statistics.checks.faults import list_faults
+from quorate.statistics.checks.findings import Finding, check_data
 from quorate.statistics.cohort import Description
 from quorate.statistics.details import Details
 from quorate.statistics.disclosure.screening.plan_tests import build_scope
@@ -45,6 +47,7 @@ from quorate.statistics.screening.procedure import screen
 from quorate.statistics.screening.ungrouped import leave_out_ungrouped
 from quorate.statistics.selection import count_exclusions
 from quorate.tasks.columns.encoding import Feature
+from quorate.tasks.records import Schema
 from quorate.training.training import Training
 
 
@@ -57,7 +60,8 @@ class FittedStudy(NamedTuple):
         notes: Sentences on sites that are left out, and on results that are missing.
         warnings: Sentences on predictors that were merged or dropped to protect a few people.
         min_cell: The strictest `min_cell` of the recipe and the sites; None: the recipe's.
-        details: The checks of the data, tests, risks and unadjusted estimates.
+        details: The tests, risks and unadjusted estimates.
+        findings: The findings of the checks of the data; None if a site has withheld its answer.
     """
 
     parameters: Tensor
@@ -68,6 +72,14 @@ class FittedStudy(NamedTuple):
     warnings: Sequence[str] = ()
     min_cell: int | None = None
     details: Details | None = None
+    findings: Sequence[Finding] | None = None
+
+
+class StoppedStudy(NamedTuple):
+    """The result of the program if the data have faults. The caller raises the error, since it can name the sites."""
+
+    faults: Sequence[Finding]
+    schema: Schema
 
 
 def _plan(
@@ -119,7 +131,7 @@ async def regression(
     cohort: int | None = None,
     gathering: Seconds = 30.0,
     patience: Seconds = 600.0,
-) -> FittedStudy:
+) -> FittedStudy | StoppedStudy:
     """Fit a regression to the complete rows of the task `table`, describe the cohort, and validate the model.
 
     Args:
@@ -192,11 +204,17 @@ async def regression(
     require_intact_subgroup(scope, recoding)
     design = replace(design, recoding=recoding)
 
+    checking = check_data(design.schema, min_cell, keeps_results(find_privacy(exchange)))
+    findings = await run_unless_withheld("checks of the data", checking)
+    faults = list_faults(findings or (), study.accept or ())
+    if faults and not training.task.rules.before_0_10:
+        return StoppedStudy(faults, design.schema)
+
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
     is_robust = needs_robust_errors(fit)
     fit = await rounds.run(screening.run(add_robust_sums(fit, is_robust)))
     details = Details(fit, is_robust)
-    for result, step in details.list_steps(design, screening, study, keeps_results(find_privacy(exchange))):
+    for result, step in details.list_steps(design, screening, study):
         await run_unless_withheld(result, step)
     description = None
     if study.describe is not False:
@@ -223,7 +241,7 @@ async def regression(
         notes += list_notes(schema, recoding, models.folds)
     parameters = to_parameters(fit.model, details)
     warnings = (*warn_of_subgroup(schema), *screening.list_warnings(study))
-    return FittedStudy(parameters, details.fit, description, found, notes, warnings, min_cell, details)
+    return FittedStudy(parameters, details.fit, description, found, notes, warnings, min_cell, details, findings)
 
 
 regression.given = frozenset({"study"})  # type: ignore[attr-defined]  # no key of [program]

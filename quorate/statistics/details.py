@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
 from quorate.statistics import Procedure, Statistic, cohort, survival
-from quorate.statistics.checks.findings import Finding, check_data
 from quorate.statistics.checks.query import ProfileCounts, Profiles, ProfileSums, Verdicts
 from quorate.statistics.curve_bounds import TOLERANCE
 from quorate.statistics.disclosure.answers.exits import Grid
@@ -77,12 +76,10 @@ class Details:
 
     Args:
         is_robust: Whether standard errors are robust even if everybody has one row.
-        findings: The findings of the data checks; None if there were no checks.
     """
 
     fit: Fit
     is_robust: bool = False
-    findings: list[Finding] | None = None
     unadjusted: list[Fit] = field(default_factory=list)
     trends: list[HypothesisTest] = field(default_factory=list)
     log_rank: HypothesisTest | None = None
@@ -91,7 +88,7 @@ class Details:
     notes: list[str] = field(default_factory=list)
 
     def list_steps(
-        self, design: Design, screening: Screening, study: StudySettings, keeps_results: bool = False
+        self, design: Design, screening: Screening, study: StudySettings
     ) -> Iterator[tuple[str, Procedure[None]]]:
         """Yield the procedures with their results' names. Each must have run before the next one is taken.
 
@@ -99,7 +96,6 @@ class Details:
             design: The design as the sites know it; that of the fit has groups if its errors are robust.
         """
         min_cell = screening.tighten(study).min_cell
-        yield "checks of the data", self._store("findings", check_data(design.schema, min_cell, keeps_results))
         if study.unadjusted:
             fitting = screening.run(fit_unadjusted(design, min_cell, self.is_robust))
             yield "unadjusted estimates", self._store("unadjusted", fitting)

@@ -14,15 +14,17 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
+from quorate.core.registry import ADDED
 from quorate.tasks import TaskProperties
 from quorate.tasks.clicks import TEST_SHARE, Model, area_under_curve, log_loss, require_factors
 from quorate.tasks.data import Data
@@ -33,7 +35,12 @@ from quorate.tasks.embeddings import SparseTask
 from quorate.tasks.readers.hashing import require_bits
 from quorate.tasks.sparse_clicks import initial_rows
 from quorate.tasks.streaming.columns import Schema, complete_schema, read_layout
-from quorate.tasks.streaming.notes import describe_label_shift, describe_lost_numbers
+from quorate.tasks.streaming.first_rows import (
+    describe_hashed_numbers,
+    describe_label_shift,
+    find_scales,
+    require_mixed_labels,
+)
 from quorate.tasks.streaming.parsing import BlockParser
 from quorate.tasks.streaming.prediction import StreamReader
 from quorate.tasks.streaming.stream import ClickStream
@@ -57,6 +64,7 @@ def streamed_clicks(
     bits: int = 24,
     factors: int = 8,
     l2: float = 0.0,
+    scales: Annotated[dict[str, list[float]] | None, ADDED] = None,
 ) -> SparseTask:
     """Predict whether a row of a click log is a click; the loss is the log loss.
 
@@ -77,6 +85,9 @@ def streamed_clicks(
         bits: The table has 2**bits rows, with bits from 1 to 62.
         factors: The length of a row's factor vector.
         l2: The coefficient of |row|^2 / 2 in the loss, for each row that a batch touches.
+        scales: The center and the scale by which some of `numbers` are standardised before they are binned, such as
+            {rate = [0.02, 0.005]}; None: derived for columns whose first rows fill too few bins, and stored with the
+            run.
 
     Returns:
         A task with x (n, features + 1), int64, ids of rows, the last of them the bias; y (n,), float32, 0 or 1; outputs
@@ -97,6 +108,7 @@ def streamed_clicks(
     if test_rows < 2:
         raise RecipeError(f"`test_rows` must be at least 2; got {test_rows}", "test_rows = 100000")
     schema = Schema(label, tuple(numbers), tuple(categories), tuple(columns))
+    schema = _add_scales(schema, scales or {})
     try:
         require_wanted()
     except MissingFile as error:
@@ -105,9 +117,16 @@ def streamed_clicks(
         # Every batch touches the bias, so that a trained model does not use its initial value.
         logs = _Logs(schema, placeholders, placeholders, 0.5, [])
     else:
-        logs = _open_logs(data, file, test_file, test_rows, schema, ignore, bits)
+        logs = _open_logs(data, file, test_file, test_rows, schema, ignore, bits, scales is None)
     schema, train, test, rate, notes = logs
     factors = factors if model == "factorisation_machine" else 0
+    settled: dict[str, object] = {
+        "label": schema.label,
+        "numbers": list(schema.numbers),
+        "categories": list(schema.categories),
+    }
+    if schema.scales:
+        settled["scales"] = {name: [center, scale] for name, center, scale in schema.scales}
     return SparseTask(
         rows=2**bits + 1,
         width=1 + factors,
@@ -118,10 +137,19 @@ def streamed_clicks(
         test=test,
         metrics={"log_loss": log_loss, "auc": area_under_curve},
         l2=l2,
-        settled={"label": schema.label, "numbers": list(schema.numbers), "categories": list(schema.categories)},
+        settled=settled,
         notes=notes,
         _read_rows=StreamReader(schema, bits),
     )
+
+
+def _add_scales(schema: Schema, scales: dict[str, list[float]]) -> Schema:
+    """Return the schema with the setting `scales`; raise `RecipeError` if that is not valid."""
+    for name, pair in scales.items():
+        if len(pair) != 2 or not all(map(math.isfinite, pair)) or pair[1] <= 0:
+            problem = f"`scales` needs a center and a positive scale for `{name}`; got {pair}"
+            raise RecipeError(problem, "scales = {rate = [0.02, 0.005]}")
+    return replace(schema, scales=tuple((name, center, scale) for name, (center, scale) in scales.items()))
 
 
 class _Logs(NamedTuple):
@@ -142,6 +170,7 @@ def _open_logs(
     given: Schema,
     ignore: Sequence[str],
     bits: int,
+    derives_scales: bool,
 ) -> _Logs:
     """Open the training files, and read the test rows."""
     paths, test_paths = _find_files(data, file), _find_files(data, test_file)
@@ -151,6 +180,8 @@ def _open_logs(
     if twice := [path for path in (*paths, *test_paths) if resolved.count(path.resolve()) > 1]:
         raise DataError(f"`{twice[0]}` occurs twice in `file` and `test_file`", "name each file once")
     schema, unused = complete_schema(given, read_layout(paths[0], given), ignore)
+    if derives_scales and not schema.before_0_10:
+        schema = _add_scales(schema, find_scales(read_layout(paths[0], schema), schema))
     parsers = [BlockParser(read_layout(path, schema), schema, bits) for path in (*paths, *test_paths)]
     train = ClickStream(parsers[: len(paths)])
     if test_paths:
@@ -169,6 +200,9 @@ def _open_logs(
         )
     first = train.load(0, min(_FIRST_ROWS, len(train))).y
     rate = (float(first.sum()) + 0.5) / (len(first) + 1)
+    end = min(_FIRST_ROWS, math.ceil(len(train) / 4))
+    if not schema.before_0_10:
+        require_mixed_labels(first[:end], train.load(len(train) - end, len(train)).y)
     notes = [
         f"{len(train):,} training rows are streamed in the order of the files; the test data are {tested}",
         f"label: {schema.label}; binned numbers: {_join_names(schema.numbers)}; categories:"
@@ -179,8 +213,8 @@ def _open_logs(
             for each in parsers
             if each.layout.titles
         ),
-        *describe_label_shift(first[: math.ceil(len(train) / 4)], test.y),
-        *describe_lost_numbers(parsers[0].layout, schema),
+        *describe_label_shift(first[:end], test.y),
+        *describe_hashed_numbers(parsers[0].layout, schema),
     ]
     return _Logs(schema, train, test, rate, notes)
 

@@ -166,7 +166,9 @@ def table(
         raise RecipeError(f"`init_gain` must be from 1 to 100; got {init_gain}", "init_gain = 4, or leave it out")
     old_reading = is_old_reading() or any(each.kind == "date" and each.center < _YEAR_200 for each in given)
     is_old = old_reading or get_split_options().is_old or preprocessing == "0.3"
-    source, is_linear = Source(data, sheet, encoding, site, old_reading, is_old), model == "linear" and not is_old
+    units = tuple((each.name, each.unit) for each in given if each.unit)
+    source = Source(data, sheet, encoding, site, old_reading, is_old, _units=units)
+    is_linear = model == "linear" and not is_old
     found_group = ""
     has_counts = False
     try:

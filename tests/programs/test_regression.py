@@ -205,13 +205,20 @@ def test_listed_codes_are_categories(monkeypatch):
     assert_coefficients(table.by_statsmodels())
 
 
-def test_files_with_different_units_get_a_warning(monkeypatch, capsys):
+def test_files_with_units_that_have_no_conversion_are_refused(monkeypatch, capsys):
     write()
     change(pl.format("{} mg/dL", pl.col("age").round(1)), SITES[:2])
     change(pl.format("{} umol/L", pl.col("age").round(1)), SITES[2:])
-    (warning,) = fit(monkeypatch)["data_warnings"]
-    assert "`mg/dL` in one file and `umol/L` in another" in warning
-    assert "umol/L" in capsys.readouterr().out
+    assert "`age` has the unit `umol/L`, but `mg/dL` in other files" in refusal(
+        monkeypatch, capsys, "run", "recipe.toml"
+    )
+
+
+def test_check_refuses_the_data_at_which_a_study_stops(monkeypatch, capsys):
+    write()
+    change(pl.col("age") * 12, SITES[2:])
+    for command in ("check", "run"):
+        assert "`age` has a different scale at site `west`" in refusal(monkeypatch, capsys, command, "recipe.toml")
 
 
 def test_a_missing_category_gets_the_average_of_the_finite_effects(monkeypatch, capsys):

@@ -9,6 +9,7 @@ import torch
 
 from quorate.core.errors import DataError, QuorateError
 from quorate.core.prng import Rand
+from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.embeddings.row_hashing import find_distinct
 from quorate.tasks.sparse_clicks import log_odds
 from quorate.tasks.streamed_clicks import compute_log_odds, streamed_clicks
@@ -70,18 +71,40 @@ def test_any_range_of_several_files_can_be_read(tmp_path):
     ("rows", "numbers", "note"),
     [
         (ROWS, ["price"], None),
-        (sorted(make_rows(600), key=lambda row: row[1]), ["price"], "0.0% of the first 150 training rows are clicks"),
-        (sorted(ROWS, key=lambda row: row[1], reverse=True), ["price"], "100.0% of the first 35 training rows"),
-        ([[*row[:2], str(n / 2000), *row[3:]] for n, row in enumerate(ROWS)], ["price"], "all fall into one bin"),
         ([[*row[:2], str(n / 4), *row[3:]] for n, row in enumerate(ROWS)], ["price"], None),
         ([[*row[:2], str(n / 4), *row[3:]] for n, row in enumerate(ROWS)], [], "`price` has decimal numbers"),
     ],
 )
-def test_sorted_labels_and_lost_numbers_are_noted(rows, numbers, note, tmp_path):
+def test_numbers_that_are_hashed_as_categories_are_noted(rows, numbers, note, tmp_path):
     (tmp_path / "log").write_text(join([HEADER, *rows]))
     (tmp_path / "test").write_text(join(TABLE))
     notes = streamed_clicks(data=tmp_path, file="log", test_file="test", numbers=numbers).notes[3:]
     assert [note in each for each in notes] == [True] * (note is not None)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_rows_that_are_sorted_by_their_label_are_refused(reverse, tmp_path):
+    (tmp_path / "log").write_text(join([HEADER, *sorted(ROWS, key=lambda row: row[1], reverse=reverse)]))
+    (tmp_path / "test").write_text(join(TABLE))
+    with pytest.raises(DataError, match="the label that comes last"):
+        streamed_clicks(data=tmp_path, file="log", test_file="test")
+
+
+@pytest.mark.parametrize(("low", "step"), [(0.01, 0.001), (2000, 1)])
+def test_numbers_in_a_narrow_range_get_bins_of_their_own(low, step, tmp_path):
+    rows = [[*row[:2], f"{low + step * (n % 20):g}", *row[3:]] for n, row in enumerate(ROWS)]
+    (tmp_path / "log").write_text(join([HEADER, *rows]))
+
+    def list_bins(**settings):
+        task = streamed_clicks(data=tmp_path, file="log", numbers=["price"], **settings)
+        return task.train.load(0, 20).x[:, 0].tolist(), task
+
+    bins, task = list_bins()
+    assert len(set(bins)) >= 18
+    assert task._read_rows(tmp_path / "log").x[:20, 0].tolist() == bins
+    assert list_bins(scales=task.settled["scales"])[0] == bins
+    with use_split_options(SplitOptions(before_0_10=True)):
+        assert len(set(list_bins()[0])) == 1
 
 
 @pytest.mark.parametrize("end", ["\n", "\t\n"])

@@ -10,13 +10,14 @@ from torch import Tensor
 
 from quorate.core.files import write_atomically
 from quorate.core.run_facts import is_simulated
+from quorate.programs.regression import FittedStudy, StoppedStudy
 from quorate.runs import run_folder
 from quorate.runs.recipe.partitions import divides_by_owner
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.cohort_files import write_cohort_files
 from quorate.runs.report.table_file import csv_text
 from quorate.runs.validation.site_names import name_local_sites
-from quorate.statistics.checks.findings import word_findings
+from quorate.statistics.checks.faults import build_error, word_findings
 from quorate.statistics.details import NOT_CHECKED, Details
 from quorate.statistics.evaluation.alignment import align_with_cohort
 from quorate.statistics.omissions import list_omissions
@@ -30,18 +31,16 @@ from quorate.tasks.records import Schema
 from quorate.tasks.tabular.events import warn_of_event
 
 if TYPE_CHECKING:
-    from quorate.programs.regression import FittedStudy
     from quorate.runs.open_run import OpenRun
 
 COEFFICIENTS = "coefficients.csv"
 _COLUMNS = ("term", "estimate", "std_error", "lower", "upper", "p_value", "variable", "category", "reference", "note")
-_ONLY_POOLED = "There are no results by site. For them, write `results_by_client = true` in [privacy]."
 _RELATIVE_TO_MEDIANS = (
     "Predicted hazards are relative to the median of each numeric predictor: relative to 0, they overflow."
 )
 
 
-def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]) -> Tensor:
+def record_regression(run: OpenRun, result: FittedStudy | StoppedStudy, names: Mapping[int, str]) -> Tensor:
     """Write `study.json`, the CSV files and the entry `regression` of `run.json`, and return the parameters (d,).
 
     Args:
@@ -56,10 +55,11 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
         validations: the pooled metrics with their 95 % intervals for each design, such as "cross_validation".
     """
     recipe = run.recipe
-    design = found.fit.model.problem.design
-    schema = design.schema
     is_local = is_simulated(run.facts) or bool(run.facts.get("here"))
     names = name_local_sites(recipe, run.training.task) if is_local else names
+    found = require_fit(recipe, result, names)
+    design = found.fit.model.problem.design
+    schema = design.schema
     sites = {site: names.get(site, f"client {site}") for site in found.fit.sites}
     details = found.details or Details(found.fit)
     regression = _summarize(details, sites, found.min_cell or recipe.study.min_cell)
@@ -68,8 +68,6 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
     warnings = (*on_event, *on_data, *found.warnings, *regression.warnings, *_list_unused(recipe, schema))
     regression = regression.model_copy(update={"warnings": warnings})
     notes = [*found.notes, *unchecked, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
-    if recipe.privacy._keeps_results:
-        notes.append(_ONLY_POOLED)
     if is_local:
         notes += describe_random_sites(recipe)
     study = Study(
@@ -98,6 +96,13 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
     return found.parameters
 
 
+def require_fit(recipe: Recipe, result: FittedStudy | StoppedStudy, names: Mapping[int, str]) -> FittedStudy:
+    """Return the program's result; raise `DataError` if the checks of the data have stopped the study."""
+    if isinstance(result, StoppedStudy):
+        raise build_error(result.faults, recipe.study.accept or (), names, result.schema)
+    return result
+
+
 def _summarize(details: Details, sites: Mapping[int, str], min_cell: int) -> Regression:
     """Return the result of the fit, with its unadjusted estimates, tests and risks."""
     regression = summarize_fit(details.fit, sites, min_cell)
@@ -118,9 +123,9 @@ def _word_checks(recipe: Recipe, found: FittedStudy, sites: Mapping[int, str]) -
     """Return the warnings and the notes of the data checks."""
     if not recipe.federation.compare_data:
         return [], [NOT_CHECKED]
-    if found.details is None or found.details.findings is None:
+    if found.findings is None:
         return [NOT_CHECKED], []
-    return word_findings(found.details.findings, sites, found.fit.model.problem.design.schema)
+    return word_findings(found.findings, recipe.study.accept or (), sites, found.fit.model.problem.design.schema)
 
 
 def _list_unused(recipe: Recipe, schema: Schema) -> list[str]:

@@ -92,7 +92,10 @@ def check_continuation(recipe: Recipe, task: Task) -> Iterator[str]:
     if known.get("columns") and fitted.get("columns"):
         earlier, later = (TrainedColumns.model_validate(each["columns"]) for each in (known, fitted))
         names = [each["name"] for each in task.settled["features"]]
-        yield from earlier.compare(later, names, "site.toml")
+        earlier.require_same_units(
+            later, [each["name"] for each in task.settled["features"] if "unit" not in each], "site.toml"
+        )
+        yield from earlier.compare(later, names)
 
 
 def _scores_regression(recipe: Recipe) -> bool:

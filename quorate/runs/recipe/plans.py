@@ -30,7 +30,7 @@ _FREE_KEYS = {
         *("family", "reference", "ridge", "ties", "max_rounds", "robust", "cohort", "gathering", "patience"),
         *("small_sample_correction", "from_time_zero", "risk_from"),
     ),
-    "study": ("units",),
+    "study": ("units", "accept"),
     "privacy": ("secure_aggregation", "results_by_client", "min_clients", "members"),
 }
 _CHECKED_KEYS = {

@@ -18,7 +18,7 @@ from quorate.tasks.partitions import Partition
 
 _OF_REGRESSION = {
     "task": ("formula", "entry", "plan", "subgroup", "regression"),
-    "study": ("describe_by", "medians", "unadjusted", "risk_at"),
+    "study": ("describe_by", "medians", "unadjusted", "risk_at", "accept"),
 }
 _OF_FITTED_MODEL = ("formula", "entry", "regression")
 _TASK_DEFAULTS = {"test": 0.0, "model": "linear", "l2": 0.0}

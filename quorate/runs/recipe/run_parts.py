@@ -102,7 +102,7 @@ def describe_run(run: RunOutline) -> RunPart:
             *_keys("simulator", "batching", "check_aliasing", "threads"),
             *_keys("record", "metrics", "evaluate", "checkpoint"),
             *_keys("study", "folds", "leave_one_site_out", "describe", "min_cell", "times", "curves_by", "units"),
-            *_keys("study", "describe_by", "medians", "unadjusted", "risk_at", "true_rows"),
+            *_keys("study", "describe_by", "medians", "unadjusted", "risk_at", "true_rows", "accept"),
         ],
         parts=[training, shards, *_describe_models(run), *_describe_federation(run)],
     )

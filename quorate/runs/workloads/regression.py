@@ -8,13 +8,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from quorate.core.errors import RecipeError
 from quorate.core.log import Problem
 from quorate.core.terminal import escape_controls
 from quorate.engines.trace import Trace
 from quorate.federated.client import make_client
 from quorate.federated.statistics.catalog import build_statistics, check_units
 from quorate.runs.federation.checks import description
-from quorate.runs.federation.regression_results import _word_checks, describe_random_sites
+from quorate.runs.federation.regression_results import _word_checks, describe_random_sites, require_fit
 from quorate.runs.progress import Write, write_line
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
@@ -32,6 +33,7 @@ from quorate.statistics.regression.text import _format_table, describe
 from quorate.statistics.results import read_study
 from quorate.statistics.screening.plans import warn_of_subgroup
 from quorate.tasks import Task
+from quorate.tasks.columns.conversions import is_same_unit, parse_unit
 from quorate.tasks.columns.notes import drop_counts
 from quorate.tasks.disclosure.language import list_unsafe_terms
 from quorate.tasks.tabular.regression_task import adapt_task
@@ -50,6 +52,7 @@ class Regression(Federated):
         _require_fitting_settings(recipe, design)
         if task.records._has_counts:
             require_family_of_counts(design)
+        _require_true_labels(recipe, task)
         if recipe.study.min_cell > 1:
             task = replace(task, notes=drop_counts(task.notes))
         facts = task.records._facts
@@ -139,10 +142,12 @@ class Regression(Federated):
         if training.task.train.absent:
             raise NotForecast("the number of rounds depends on the rows, which are not here")
         trace, clients = Trace(size + 1), make_client(recipe.program, training, recipe.exchange, size)
-        found = build_federation_simulator(recipe, clients, trace=trace).run(
+        result = build_federation_simulator(recipe, clients, trace=trace).run(
             build_program(recipe, size, training, recipe.exchange)
         )
-        on_data, _ = _word_checks(recipe, found, name_local_sites(recipe, training.task))
+        names = name_local_sites(recipe, training.task)
+        found = require_fit(recipe, result, names)
+        on_data, _ = _word_checks(recipe, found, names)
         notes = (f"the fit takes {found.fit.rounds} rounds", *on_data, *found.warnings)
         return forecast_from_trace(recipe, trace.summary(), notes)
 
@@ -157,6 +162,15 @@ def _require_fitting_settings(recipe: Recipe, design: Design) -> None:
     if study.describe is not False:
         cohort.build_statistics(design.schema, study, recipe.workers)
     build_scope(design, list_models(study, recipe.workers))
+
+
+def _require_true_labels(recipe: Recipe, task: Task) -> None:
+    """Refuse `units` in [study] that would label the estimates with another known unit than the numbers have."""
+    for feature in task.settled["features"]:
+        unit, label = feature.get("unit", ""), recipe.study.units.get(feature["name"], "")
+        if parse_unit(unit) and parse_unit(label) and not is_same_unit(unit, label):
+            problem = f"`units` in [study] labels `{feature['name']}` with `{label}`, but its numbers are in `{unit}`"
+            raise RecipeError(problem, f'write "{unit}" as its label')
 
 
 def _build_design(recipe: Recipe, task: Task) -> Design:

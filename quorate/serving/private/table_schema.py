@@ -20,6 +20,7 @@ from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.site_files import read_site_file
 from quorate.tasks.columns.tables import SITE, Rows, read_columns
+from quorate.tasks.columns.trained import TrainedColumns
 from quorate.tasks.common.split_options import SplitOptions, use_split_options
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.data_gate.column_settings import ColumnSettings, Kind
@@ -92,7 +93,7 @@ def describe_table(task: Task) -> bytes:
 def read_table(path: Path, description: bytes | None) -> NewRows:
     """Read and encode a client's table, as `quorate predict` does with the owner's run.
 
-    A `site.toml` beside the table replaces the owner's.
+    A `site.toml` beside the table takes precedence over the owner's.
 
     Args:
         description: The JSON that the owner has sent; None if it has sent none.
@@ -112,7 +113,9 @@ def read_table(path: Path, description: bytes | None) -> NewRows:
             f"the model's owner has sent an invalid description of columns: {error.errors()[0]['msg'][:200]}",
             "use the same version of quorate on all machines",
         ) from None
-    settings = read_site_file(path.parent / SITE) or schema.settings
+    settings = schema.settings
+    if own := read_site_file(path.parent / SITE):
+        settings = TrainedColumns(settings=settings).complete(own, [each.name for each in schema.features[:-1]], SITE)
 
     def read(*, needed: dict[str, Kind | None]) -> Rows:
         """Read the needed columns of the client's table file as `Rows`, with the reader's notes."""

@@ -9,7 +9,7 @@ import numpy as np
 from quorate.statistics import Arrays, Contribution, Shapes
 from quorate.statistics.base import SingleQuery
 from quorate.statistics.checks import typical_site
-from quorate.statistics.checks.verdicts import KINDS, is_checked, judge_site
+from quorate.statistics.checks.verdicts import CERTAIN, DIFFERENCES, KINDS, SUSPECTED, find_reversed, judge_site
 from quorate.statistics.disclosure.answers.data_checks import Descriptions, ProfilesView
 from quorate.statistics.disclosure.answers.gate import GatedStatistic
 from quorate.statistics.selection import name_for_criteria
@@ -119,8 +119,12 @@ class Verdicts(_PooledCheck):
 
     def _summarize(self, data: Descriptions, arguments: Arrays) -> Contribution:
         own = data.arrays
-        verdicts: Arrays = {name: np.full(shape, np.nan) for name, shape in self.own_shapes.items()}
-        if is_checked(own):
-            typical = typical_site.estimate(own, arguments)
-            verdicts = judge_site(self.schema, own, [typical], int(arguments["size"]))
+        reversals = find_reversed(own["directions"], *typical_site.count_directions(own, arguments))
+        certain, likely = (
+            judge_site(self.schema, own, [typical], int(arguments["size"]), reversals)
+            for typical in typical_site.estimate(own, arguments)
+        )
+        has_difference = certain["verdicts"][:, : len(DIFFERENCES)].any(axis=1, keepdims=True)
+        is_suspected = (likely["verdicts"] == CERTAIN) & ~has_difference
+        verdicts = {**certain, "verdicts": np.maximum(certain["verdicts"], SUSPECTED * is_suspected)}
         return Contribution({"listed": np.nan_to_num(own["listed"])}, verdicts, data.people)

@@ -13,14 +13,13 @@ from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import Feature, as_text
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.omissions import _name_section, list_omissions
-from quorate.tasks.columns.shared import LEAST, SharedColumn, quantiles, split_counts_by_column
+from quorate.tasks.columns.shared import COARSE, LEAST, SharedColumn, quantiles, split_counts_by_column
 from quorate.tasks.data_gate.stand_ins import MISSING, RARE, StandIns, find_stand_ins
 
 NOTE = (
     "sites with rules count groups of at least `min_cell` people: centers, scales and class weights are approximate,"
     " and categories that no site can name count as one, unless [{section}.categories] lists them"
 )
-_MARK = (1.0,)  # the `edges` of its target by which a site says that it coarsens
 _RARE_NAME = "(rare categories)"
 
 
@@ -53,12 +52,12 @@ def _coarsen_texts(stand_ins: StandIns, column: Column) -> pl.Series:
 
 def mark_as_coarse(shared: Sequence[SharedColumn]) -> list[SharedColumn]:
     """Return a site's description of its columns with the mark that its counts are coarse."""
-    return [*shared[:-1], shared[-1].model_copy(update={"edges": _MARK})]
+    return [*shared[:-1], shared[-1].model_copy(update={"edges": COARSE})]
 
 
 def has_coarse_counts(sites: Iterable[Sequence[SharedColumn]]) -> bool:
     """Return whether any site has marked the description of its columns."""
-    return any(column.edges == _MARK for site in sites for column in site)
+    return any(column.edges == COARSE for site in sites for column in site)
 
 
 def _restore_constant_columns(
@@ -77,7 +76,8 @@ def _restore_constant_columns(
             feature = Feature(name=column.name, kind="category", categories=column.categories)
         elif column.edges and counts[:-1].any():
             (center,) = quantiles(column, counts, [0.5])
-            feature = Feature(name=column.name, kind=column.kind, center=center, scale=max(1.0, abs(center)))
+            scale = max(1.0, abs(center))
+            feature = Feature(name=column.name, kind=column.kind, center=center, scale=scale, unit=column.unit)
         else:
             continue
         known[column.name] = feature.model_dump(mode="json", exclude_defaults=True)

@@ -73,6 +73,7 @@ class Feature(BaseModel):
         hours: the number of harmonics of the day.
         weekday: whether a date has a one-hot input for each day of the week.
         holidays: days with an input each, such as "12-25", or "11-22 Thu" for the first Thursday from 22 November on.
+        unit: the unit of the numbers, to which those of other tables are converted; "" if the tables state none.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -93,6 +94,7 @@ class Feature(BaseModel):
     hours: int = Field(default=0, ge=0, le=_MOST_HARMONICS)
     weekday: bool = False
     holidays: tuple[str, ...] = Field(default=(), max_length=_MOST_HOLIDAYS)
+    unit: str = ""
 
     @model_validator(mode="after")
     def _check_derived(self) -> Self:

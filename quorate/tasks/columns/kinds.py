@@ -19,7 +19,8 @@ from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
 from quorate.tasks.columns.amounts import describe_amounts, has_many_amounts
 from quorate.tasks.columns.bounds import is_measured, list_bounds, replace_bounds, suggest_settings
 from quorate.tasks.columns.codes import has_codes, has_labelled_codes, is_singular_and_plural
-from quorate.tasks.columns.earlier_runs import began_before_0_5, began_before_0_6, began_before_0_8
+from quorate.tasks.columns.conversions import convert_numbers, is_convertible
+from quorate.tasks.columns.earlier_runs import began_before_0_5, began_before_0_6, began_before_0_8, began_before_0_10
 from quorate.tasks.columns.new_rows import is_reading_new_rows
 from quorate.tasks.columns.order import read_declared_order
 from quorate.tasks.columns.spellings import is_among, is_category, merge_spellings, normalize_cell, normalize_cells
@@ -72,6 +73,10 @@ class Column:
     exact: bool = False
     is_quantity: bool = False
     _written_unit: str = field(default="", repr=False, compare=False)
+    """The unit of the numbers before `_factor`, if the cells name one."""
+    _factor: float = field(default=1.0, repr=False, compare=False)
+    _value_unit: str = field(default="", repr=False, compare=False)
+    """The unit of `values`; "" if neither the cells nor the settings state it."""
     _notation: str = field(default="", repr=False, compare=False)
     """The order of dates; or the decimal mark, followed by the thousands separator if the cells have one."""
     _labels: str = field(default="", repr=False, compare=False)
@@ -385,7 +390,13 @@ class _Reader:
             raise self._cell_error(row, cell, "is not a finite number", f"missing = [{cell!r}]")
         if not asked and not unit and len(values) > FEW and _is_row_identifier(values, self.name):
             return self._make_column("key", cells.as_text(), "all are different")
-        return replace(self._make_column("number", values * self.settings.factor, note, unit), exact=asked)
+        factor, declared = self.settings.factor, self.settings.unit or ""
+        has_factor = "factor" in self.settings.model_fields_set
+        if unit and declared and factor == 1 and not began_before_0_10() and is_convertible(unit, declared):
+            values = convert_numbers(values, unit, declared)
+            unit = declared
+        column = self._make_column("number", values * factor, note, unit)
+        return replace(column, exact=asked, _factor=factor, _value_unit=declared if has_factor else unit or declared)
 
     def _parse_dates(self, cells: Cells, asked: bool) -> Column | None:
         """Parse the cells as dates; None if they aren't dates. `asked` means that the settings declare this kind."""

@@ -1,7 +1,7 @@
 """Builds a shared column schema from several owners' tables, so that all owners encode rows identically.
 
-An owner discloses only column names, and the categories that several of its rows have. Everything else is row counts
-per category or histogram bin. These counts are summed over all owners before anybody reads them.
+An owner discloses only column names, known units, and the categories that several of its rows have. Everything else is
+row counts per category or histogram bin. These counts are summed over all owners before anybody reads them.
 """
 
 from __future__ import annotations
@@ -18,6 +18,9 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, histograms, normalize_name
+from quorate.tasks.columns.amounts import CURRENCY
+from quorate.tasks.columns.common_units import convert_column, suggest_conversion
+from quorate.tasks.columns.conversions import choose_unit, is_convertible, is_same_unit, parse_unit
 from quorate.tasks.columns.encoding import (
     FEW,
     HOLDS,
@@ -41,6 +44,8 @@ _FINE, _FEW = 200, 16  # ranges of equal width, between the outer percentiles; t
 RECOUNTS = 3
 """The maximum number of further counting passes after the second one; see `sharpen`."""
 _NO_VALUES = (0.0,)  # the `edges` of categories by which an owner says that its column is empty, and so of every kind
+COARSE = (1.0,)
+"""The `edges` of its target by which a site with rules says that it coarsens its counts."""
 _CERTAIN = 4  # standard deviations of noise that a count exceeds if there are rows
 
 Name = Annotated[str, Field(max_length=200)]
@@ -63,6 +68,7 @@ class SharedColumn(BaseModel):
     Args:
         categories: the categories whose rows are counted.
         edges: ascending edges of the histogram bins in which numbers are counted. For categories, their encoded order.
+        unit: the unit of the numbers; "" if it is not stated, or not known.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -71,6 +77,7 @@ class SharedColumn(BaseModel):
     kind: Literal["number", "date", "category"]
     categories: Annotated[tuple[Name, ...], Field(max_length=10_000)] = ()
     edges: Annotated[tuple[float, ...], Field(max_length=2_000)] = ()
+    unit: Name = ""
 
     @property
     def size(self) -> int:
@@ -122,10 +129,33 @@ def disclose_columns(
             places = () if name == target else encode_order(columns[name]._order, names)
             found.append(SharedColumn(name=name, kind="category", categories=tuple(names), edges=places))
         elif kind in ("number", "date"):
-            found.append(SharedColumn(name=name, kind=kind))
+            found.append(SharedColumn(name=name, kind=kind, unit=_disclose_unit(columns[name])))
         elif columns[name].is_empty:
             found.append(SharedColumn(name=name, kind="category", edges=_NO_VALUES))
     return found
+
+
+def _disclose_unit(column: Column) -> str:
+    """Return a column's unit if it is a known one. Any other text after a number could say something about a person."""
+    unit = column._value_unit
+    is_known = bool(unit) and (parse_unit(unit) is not None or pl.Series([unit]).str.contains(f"^(?:{CURRENCY}|%)$")[0])
+    return unit if is_known else ""
+
+
+def _agree_on_unit(name: str, owners: Sequence[Sequence[SharedColumn]]) -> str:
+    """Return the unit that most owners have for a column.
+
+    Raises:
+        DataError: if an owner can't convert its numbers, or has rules, so that only its operator may convert them.
+    """
+    units = [ByName({each.name: each.unit for each in owner})[name] for owner in owners]
+    unit = choose_unit(units)
+    for own, owner in zip(units, owners, strict=True):
+        if own and not is_same_unit(own, unit) and (owner[-1].edges == COARSE or not is_convertible(own, unit)):
+            remedy = suggest_conversion(name, own, unit, f"the site.toml of each site with `{own}`")
+            # Sites are told the problem, but not the hint.
+            raise DataError(f"`{name}` has the unit `{own}` at one site, and `{unit}` at another: {remedy}")
+    return unit
 
 
 def _find_target_kind(column: Column, is_listed: bool) -> Literal["number", "date", "category"]:
@@ -194,7 +224,8 @@ def merge_schemas(
             edges = () if kind == "category" else _wide_edges(kind) if noisy else _logarithmic_edges()
             if categories:
                 edges = encode_order(unite_orders([each._order for each in own]), categories)
-            found.append(SharedColumn(name=name, kind=kind, categories=categories, edges=edges))
+            unit = _agree_on_unit(name, owners) if kind == "number" else ""
+            found.append(SharedColumn(name=name, kind=kind, categories=categories, edges=edges, unit=unit))
             continue
         held = " or ".join(sorted(HOLDS[kind] for kind in kinds))
         where = f"{len(own)} of {len(owners)} sites have it" if len(own) < len(owners) else f"it holds {held}"
@@ -254,7 +285,7 @@ def count_rows(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> np.nd
             values = as_text(column.with_categories(each.categories))
             place = lookup_indices(values.drop_nulls(), places, len(places)).to_numpy()
         elif column.kind in ("number", "date") or column.is_empty:
-            values = column.values.cast(pl.Float64)
+            values = convert_column(column, each.unit, "at the other sites").values.cast(pl.Float64)
             place = np.searchsorted(each.edges, values.drop_nulls().to_numpy(), side="right")
         else:
             raise DataError(
@@ -355,7 +386,7 @@ def _build_numbers(column: SharedColumn, own: np.ndarray, deviation: float, is_t
         return None
     if is_target and not deviation:
         center, scale = histograms.estimate_moments(column.edges, own[:-1])
-        return Feature(name=column.name, kind=column.kind, center=center, scale=scale or 1.0)
+        return Feature(name=column.name, kind=column.kind, center=center, scale=scale or 1.0, unit=column.unit)
     certain, missing = np.where(own > _CERTAIN * deviation, own, 0), bool(own[-1] > _CERTAIN * deviation)
     if deviation:  # which could make the number of smaller rows fall
         below = np.maximum.accumulate(np.cumsum(own[:-1]).clip(min=0))
@@ -370,7 +401,12 @@ def _build_numbers(column: SharedColumn, own: np.ndarray, deviation: float, is_t
         elif not scale and not missing:
             return None
     return Feature(
-        name=column.name, kind=column.kind, center=center, scale=scale or 1.0, missing=missing and not is_target
+        name=column.name,
+        kind=column.kind,
+        center=center,
+        scale=scale or 1.0,
+        missing=missing and not is_target,
+        unit=column.unit,
     )
 
 

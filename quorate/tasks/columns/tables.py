@@ -16,6 +16,8 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Table, normalize_name
+from quorate.tasks.columns.common_units import unite_units
+from quorate.tasks.columns.earlier_runs import began_before_0_10
 from quorate.tasks.columns.files import clean_codes, read, report_failures
 from quorate.tasks.columns.gated_tables import read_guarded
 from quorate.tasks.columns.kinds import _SERIAL_DATES, Column, parse_columns
@@ -23,7 +25,7 @@ from quorate.tasks.columns.new_rows import LINE, reading_new_rows
 from quorate.tasks.columns.notes import FileNote, HeaderNote
 from quorate.tasks.columns.site_files import SiteMapping, list_site_files, read_site_file
 from quorate.tasks.columns.spellings import merge_spellings
-from quorate.tasks.columns.trained import TrainedColumns, list_written_units, warn_of_mixed_units
+from quorate.tasks.columns.trained import TrainedColumns
 from quorate.tasks.columns.written import unambiguous_numbers
 from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.data_gate import DataRefused, get_gate
@@ -92,7 +94,7 @@ class Rows:
     files: pl.Series
     notes: list[str]
     _units: Sequence[Mapping[str, str]] = ()
-    """For each file, the units that its cells name and no `factor` converts, by column."""
+    """For each file, the stated units of its numbers, by column."""
 
     def __len__(self) -> int:
         return len(self.files)
@@ -117,6 +119,7 @@ def read_rows(
     only_needed: bool = False,
     keeps_codes: bool = False,
     _trained: TrainedColumns | None = None,
+    _units: Mapping[str, str] | None = None,
 ) -> Rows:
     """Read one or several files with the same columns.
 
@@ -133,6 +136,7 @@ def read_rows(
         literal: whether `names` is one file name, even if it looks like a pattern.
         only_needed: whether to drop all columns but the needed ones, so that files may differ in the others.
         keeps_codes: see `read_columns`.
+        _units: the units to which columns are converted; the others get the unit of most files.
 
     Raises:
         DataError: if a file can't be read, or has other columns than the first.
@@ -142,7 +146,7 @@ def read_rows(
         literal = True  # or `new [1].csv` would get the predictions for `new 1.csv`
     paths, folder = [find(data, str(names))] if literal else find_files(data, names), require_folder(data)
     if _trained is not None:
-        mappings = [_choose_mapping(path, new_for, trained_on, site, _trained) for path in paths]
+        mappings = [_choose_mapping(path, new_for, trained_on, site, _trained, needed or ()) for path in paths]
     elif new_for is None:
         mappings = [find_mapping(folder, path, site) for path in paths]
     else:
@@ -169,18 +173,25 @@ def read_rows(
         if _trained is not None:
             used = [columns[name] for name in needed or () if columns.has(name)]
             reading = TrainedColumns.describe(folder, mapping.settings, used)
-            notes += _trained.compare(reading, [each.name for each in used], site)
+            notes += _trained.compare(reading, [each.name for each in used])
+            columns.update({columns.resolve_name(each.name): _trained.convert(each, site) for each in used})
         parts.append(
             ByName({columns.resolve_name(name): columns[name] for name in needed or ()}) if only_needed else columns
         )
     lengths = [len(next(iter(part.values())).values) for part in parts]
     files = pl.Series(np.repeat(np.arange(len(parts)), lengths))
+    units = [{name: each._value_unit for name, each in part.items() if each._value_unit} for part in parts]
+    given = ByName(_units or {})
+    for name in [] if began_before_0_10() else list(parts[0]):
+        united, note = unite_units([part[name] for part in parts], paths, given[name] if given.has(name) else "", site)
+        for part, own, column in zip(parts, units, united, strict=True):
+            part[part.resolve_name(name)] = column
+            if column._value_unit:
+                own[part.resolve_name(name)] = column._value_unit
+        if note:
+            notes.append(note)
     first = parts[0]
     whole = first if len(parts) == 1 else ByName({name: _concatenate_column(name, parts, paths) for name in first})
-    if len(parts) > 1:
-        for name in first:
-            notes += warn_of_mixed_units([part[name] for part in parts], [each.settings for each in mappings], site)
-    units = [list_written_units(part, each.settings) for part, each in zip(parts, mappings, strict=True)]
     return Rows(whole, files, notes, units)
 
 
@@ -193,11 +204,17 @@ def _describe_reading(
 
 
 def _choose_mapping(
-    path: Path, data: Path | None, trained_on: str | Sequence[str], site: str, trained: TrainedColumns
+    path: Path,
+    data: Path | None,
+    trained_on: str | Sequence[str],
+    site: str,
+    trained: TrainedColumns,
+    needed: Iterable[str],
 ) -> SiteMapping:
     """Return the settings for new rows: those in their folder, those in a named data folder, or else the run's."""
     if read_site_file(path.parent / site):
-        return _find_new_mapping(path, data or Path(trained.folder or path.parent), trained_on, site)
+        own = _find_new_mapping(path, data or Path(trained.folder or path.parent), trained_on, site)
+        return SiteMapping({path.parent / site: trained.complete(own.settings, needed, site)})
     if data is not None:
         named = find_trained_mapping(data, trained_on, site, path.name)
         if named.files:

@@ -5,24 +5,32 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import combinations
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import polars as pl
 from pydantic import BaseModel
 
-from quorate.core.log import Problem
+from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.codes import is_singular_and_plural
+from quorate.tasks.columns.common_units import convert_column, suggest_conversion
+from quorate.tasks.columns.conversions import is_same_unit
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.data_gate.column_settings import ColumnSettings, setting_hint
+from quorate.tasks.data_gate.column_settings import ColumnSettings, setting_hint, toml_key
 from quorate.tasks.readers.lines import excerpt
 
 _USUAL_REACH = 10.0  # scales from the center, if the range of the training data is unknown
 _MARGIN = 1.5
+_INHERITED = (
+    "values",
+    "missing",
+    "not_missing",
+    "bounds",
+    "first_year",
+)  # say what cells mean, not how they are written
 
 
 class TrainedColumns(BaseModel):
@@ -52,84 +60,87 @@ class TrainedColumns(BaseModel):
         """Return the value that a run stores."""
         return self.model_dump(mode="json", by_alias=True, exclude_defaults=True)
 
-    def compare(self, new: TrainedColumns, names: Iterable[str], site: str) -> Iterator[str]:
-        """Yield a note for each named column that has other settings or another unit in a new table."""
+    def complete(
+        self, given: Mapping[str, ColumnSettings], names: Iterable[str], site: str
+    ) -> dict[str, ColumnSettings]:
+        """Return the settings of a file beside new rows, with those of the training that it does not state.
+
+        Args:
+            names: The columns that the model needs.
+
+        Raises:
+            DataError: If the new rows may or may not need a conversion of the training's table.
+        """
         trained = ByName(self.settings)
-        given = ByName(new.settings)
+        found = ByName(given)
+        for name in filter(trained.has, names):
+            before = trained[name]
+            now = found[name] if found.has(name) else ColumnSettings()
+            _require_decision(name, before, now, site)
+            inherited = {key: getattr(before, key) for key in _INHERITED if key not in now.model_fields_set}
+            found[found.resolve_name(name) if found.has(name) else name] = now.model_copy(update=inherited)
+        return dict(found)
+
+    def convert(self, column: Column, site: str) -> Column:
+        """Return a column of new rows in the unit of the training.
+
+        Raises:
+            DataError: If the conversion is unknown.
+        """
+        settings = ByName(self.settings)
+        before = settings[column.name] if settings.has(column.name) else ColumnSettings()
+        written = self._get_unit(column.name)
+        where = f"a {site} beside the file"
+        if before.factor == 1:
+            return convert_column(column, written or before.unit or "", "in the training", where)
+        if before.factor != column._factor:
+            return convert_column(column, before.unit or "", "in the training", where)
+        if not written or not column._written_unit or is_same_unit(written, column._written_unit):
+            return column
+        # The factor is meant for the unit that the training's cells had.
+        cells = replace(column, values=column.values / before.factor, _value_unit=column._written_unit)
+        return replace(column, values=convert_column(cells, written, "in the training", where).values * before.factor)
+
+    def compare(self, new: TrainedColumns, names: Iterable[str]) -> Iterator[str]:
+        """Yield a note for each named column whose dates have another order in a new table."""
         for name in names:
-            before = trained[name] if trained.has(name) else ColumnSettings()
-            now = given[name] if given.has(name) else ColumnSettings()
-            for key in ("factor", "values", "missing", "bounds"):
-                was, found_value = (json.dumps(getattr(each, key), ensure_ascii=False) for each in (before, now))
-                if getattr(before, key) != getattr(now, key):
-                    yield (
-                        f"`{name}` is read with {key} = {found_value[:100]}, but had {was[:100]} in the training; this"
-                        f" {site} replaces all settings of the training's"
-                    )
             orders = [each.notations.get(name, "") for each in (self, new)]
             if all(each.endswith("first") for each in orders) and orders[0] != orders[1]:
                 yield f"`{name}` is read as {orders[1]}, but was {orders[0]} in the training"
-            known = _find_unit(self._get_unit(name), before, now)
-            found = _find_unit(new._get_unit(name), now, before)
-            if known and found and not _is_same_unit(known, found):
-                setting = setting_hint("factor = ...", name, f"a {site} beside the file")
-                yield (
-                    f"`{name}` has the unit {excerpt(found)}, but had {excerpt(known)} in the training, and units are"
-                    f" not converted; convert the values, or {setting}"
+
+    def require_same_units(self, new: TrainedColumns, names: Iterable[str], site: str) -> None:
+        """Raise `DataError` if the cells of a named column have another unit in a new table, and no other factor."""
+        for name in names:
+            known, found = self._get_unit(name), new._get_unit(name)
+            if known and found and not is_same_unit(known, found) and self._get_factor(name) == new._get_factor(name):
+                raise DataError(
+                    f"`{name}` has the unit {excerpt(found)}, but {excerpt(known)} in the training",
+                    suggest_conversion(name, found, known, site),
                 )
 
     def _get_unit(self, name: str) -> str:
         units = ByName(self.units)
         return units[name] if units.has(name) else ""
 
-
-def warn_of_mixed_units(
-    parts: Sequence[Column], settings: Sequence[Mapping[str, ColumnSettings]], site: str
-) -> list[str]:
-    """Return a warning if the files of one table have a column in different units.
-
-    Args:
-        parts: The column of each file.
-        settings: The settings with which each file was read.
-    """
-    name = parts[0].name
-    readings = list[tuple[str, ColumnSettings]]()
-    for column, known in zip(parts, map(ByName, settings), strict=True):
-        reading = column._written_unit, known[name] if known.has(name) else ColumnSettings()
-        if reading not in readings:
-            readings.append(reading)
-    for (written, own), (other_written, other) in combinations(readings, 2):
-        unit = _find_unit(written, own, other)
-        other_unit = _find_unit(other_written, other, own)
-        if unit and other_unit and not _is_same_unit(unit, other_unit):
-            setting = setting_hint("factor = ...", name, f"a {site} in a folder for the files with one unit")
-            text = (
-                f"`{name}` has the unit {excerpt(unit)} in one file and {excerpt(other_unit)} in another, and units"
-                f" are not converted; convert the values, or {setting}"
-            )
-            return [Problem(text)]
-    return []
+    def _get_factor(self, name: str) -> float:
+        settings = ByName(self.settings)
+        return settings[name].factor if settings.has(name) else 1.0
 
 
-def list_written_units(columns: Mapping[str, Column], settings: Mapping[str, ColumnSettings]) -> dict[str, str]:
-    """Return the unit that each column's cells name, unless a `factor` converts it."""
-    converted = ByName({name: each for name, each in settings.items() if each.factor != 1})
-    return {
-        name: each._written_unit for name, each in columns.items() if each._written_unit and not converted.has(name)
-    }
-
-
-def _find_unit(written: str, own: ColumnSettings, other: ColumnSettings) -> str:
-    """Return a column's unit before a factor that both tables have, and else after its own; "" if it is unknown."""
-    if own.factor == 1:
-        return written or own.unit or ""
-    if own.factor == other.factor:
-        return written
-    return own.unit or ""
-
-
-def _is_same_unit(first: str, second: str) -> bool:
-    return first.replace("L", "l") == second.replace("L", "l") or is_singular_and_plural({first, second})
+def _require_decision(name: str, before: ColumnSettings, now: ColumnSettings, site: str) -> None:
+    """Refuse settings that don't say whether new rows are like the training's table, or already converted."""
+    shared = {str(each) for each in before.values.values()}
+    if before.factor != 1 and "factor" not in now.model_fields_set and not (before.unit and now.unit):
+        key, same, none = "factor", f"{before.factor!r}", "1"
+    elif "values" not in now.model_fields_set and any(str(before.values.get(each, each)) != each for each in shared):
+        pairs = (f"{toml_key(code)} = {json.dumps(meant)}" for code, meant in before.values.items())
+        key, same, none = "values", f"{{{', '.join(pairs)}}}", "{}"
+    else:
+        return
+    raise DataError(
+        f"the training read `{name}` with {key} = {same}, and the {site} beside the new rows has no `{key}` for it",
+        setting_hint(f"{key} = {same}", name, f"that {site}") + f"; or {key} = {none} if the rows need no conversion",
+    )
 
 
 def measure_ranges(columns: ByName[Column], features: Iterable[Feature]) -> dict[str, tuple[float, float]]:

@@ -23,7 +23,7 @@ class TableFacts:
         has_listed: Whether each row has each value (n, v) that criteria list; always for excluded numbers.
         outcome: The number or class (n,) of selected rows, before `event` merges classes; NaN if missing.
         lacks_group: Whether the recipe's `group` (n,) is blank.
-        units: The units that cells name, by owner and column.
+        units: The stated units of the numbers, by owner and column.
         is_compared: Whether the site lets its columns be compared with other sites'.
     """
 

@@ -16,6 +16,7 @@ import numpy as np
 
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.coarse_counts import coarsen_columns
+from quorate.tasks.columns.common_units import convert_columns
 from quorate.tasks.columns.description import format_day
 from quorate.tasks.columns.encoding import HOLDS, Feature, as_text
 from quorate.tasks.columns.kinds import FEW, Column
@@ -88,7 +89,7 @@ def deviations(
         where: the file in which the site describes its columns.
     """
     agreed = [SharedColumn.model_validate(each) for each in summed["columns"]]
-    exact = columns
+    exact = columns = convert_columns(columns, {each.name: each.unit for each in agreed}, "at the other sites")
     columns = coarsen_columns(columns, agreed)  # the server hears which columns deviate
     found = list[Difference]()
     for (each, mine), (_, all_sites) in zip(

@@ -26,7 +26,7 @@ class ColumnSettings(BaseModel):
         decimal: the decimal mark, "." or ",".
         date: whether "day first" or "month first" is meant by 05/10/2024; or "year first", as in 24-05-31.
         first_year: the earliest year that two digits stand for: with 1920, `19` is 2019 and `20` is 1920. None: 1931.
-        unit: the unit shown with the numbers, such as "mg".
+        unit: the unit of the numbers, after `factor`, such as "mg". Cells that name another known unit are converted.
         factor: multiplier for all numbers, such as 0.001 to convert milligrams where other sites use grams.
         values: a mapping from this file's spellings to the shared values: `{Ja = "1", Nein = "0"}`.
         missing: cell texts that mean a missing value, such as "<5".

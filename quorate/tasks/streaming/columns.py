@@ -33,6 +33,7 @@ class Schema:
         categories: The columns whose values are hashed as they are written.
         columns: The names of all columns of files without a header; () for Criteo's.
         before_0_10: Whether the run began with version 0.9 or earlier, which hashes full-width letters as they are.
+        scales: The name, the center and the scale of each column of numbers that is standardised before it is binned.
     """
 
     label: str
@@ -40,6 +41,7 @@ class Schema:
     categories: tuple[str, ...]
     columns: tuple[str, ...] = ()
     before_0_10: bool = field(default_factory=began_before_0_10)
+    scales: tuple[tuple[str, float, float], ...] = ()
 
 
 @dataclass(frozen=True)

@@ -59,6 +59,7 @@ class BlockParser:
             list(map(layout.column_index, numbers)),
             list(map(layout.column_index, categories)),
         )
+        self._scales = {layout.column_index(name): (center, scale) for name, center, scale in schema.scales}
         self._seeds = np.array([hash_name(name) for name in numbers + categories])[:, None]
         self._label = None if for_prediction and not layout.has(schema.label) else layout.column_index(schema.label)
         self._key = layout.column_index(KEY) if for_prediction and layout.has(KEY) else None
@@ -88,7 +89,11 @@ class BlockParser:
             y[known] = self._read_labels(cells[self._label].filter(pl.Series(known)), self._label, lines[known])
         hashes, count = np.empty((len(self._seeds), len(lines)), np.uint64), len(self._numbers)
         for field, place in enumerate(self._numbers):
-            hashes[field] = hash_numbers(self._read_numbers(cells[place], place, lines), self._seeds[field])
+            values = self._read_numbers(cells[place], place, lines)
+            if place in self._scales:
+                center, scale = self._scales[place]
+                values = (values - center) / scale
+            hashes[field] = hash_numbers(values, self._seeds[field])
         if self._categories:
             texts = pl.concat([cells[place] for place in self._categories])
             is_ascii = block.isascii()

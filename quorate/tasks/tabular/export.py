@@ -142,7 +142,9 @@ class RawColumns(nn.Module):
         found = {}
         for heading, each in self._encoders.items():
             if isinstance(each, _Number) and not each.names:
-                unit = self._units.get(each.feature.name) or (each.settings.factor == 1 and each.settings.unit)
+                unit = self._units.get(each.feature.name) or (
+                    each.settings.factor == 1 and (each.settings.unit or each.feature.unit)
+                )
                 unit = "days since 1970-01-01" if each.feature.kind == "date" else unit
                 found[heading] = f"float64{f' in {unit}' if unit else ''}; NaN if missing"
             elif has_strings:

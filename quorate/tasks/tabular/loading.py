@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import torch
 
-from quorate.core.errors import DataError
-from quorate.core.log import Problem
+from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Data
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.derived_choice import Distribution, add_derived, drop_derived
+from quorate.tasks.columns.earlier_runs import began_before_0_10
 from quorate.tasks.columns.encoding import Feature, _choose_dtype, list_assumptions
 from quorate.tasks.columns.holidays import find_holidays
 from quorate.tasks.columns.notes import CountNote
@@ -102,7 +102,9 @@ def load_table(
     is_default = share is None or (options.overrides_test and share == TEST_SHARE)
     if share is None:
         share = TEST_SHARE
-    tested = select_rows(source, test_file, roles, rows) if test_file else None
+    units = {name: each._value_unit for name, each in rows.columns.items() if each._value_unit}
+    test_source = replace(source, _units=tuple(units.items()))
+    tested = select_rows(test_source, test_file, roles, rows) if test_file else None
     judged = _judge_features(rows, roles, given, is_linear)
     if tested is not None:
         _judge_features(tested, roles, judged, is_linear)
@@ -120,6 +122,8 @@ def load_table(
     train, test = split_part(whole, share, splitter) if test is None else (whole, test)
     _require_complete_rows(train, roles, given)
     stored = judged or fit_features(rows.columns, roles, target, None if source.is_old else train.rows, is_linear)
+    if not given and not began_before_0_10():
+        stored = [_add_unit(each, rows) for each in stored]
     if _derives_inputs and not judged:
         stored = _fit_derived(stored, train)
     features = _adapt_to_model(stored, roles, is_linear)
@@ -134,7 +138,7 @@ def load_table(
             CountNote(f"groups by `{roles.group}`: {counts[0]:,} for the training, {counts[1]:,} for the test")
         )
     builder = RecordBuilder(source, file, roles, features)
-    test_builder = builder if tested is None else RecordBuilder(source, test_file, roles, features, len(rows))
+    test_builder = builder if tested is None else RecordBuilder(test_source, test_file, roles, features, len(rows))
     return Loaded(
         stored,
         features,
@@ -149,6 +153,12 @@ def load_table(
         [*notes, *summarize(rows, roles, features, len(rows) - len(whole.rows))],
         collect_facts(rows, roles, target) if is_linear else None,
     )
+
+
+def _add_unit(feature: Feature, rows: Selection) -> Feature:
+    """Return a feature with the unit of its numbers, by which any machine converts new rows."""
+    unit = rows.columns[feature.name]._value_unit
+    return feature.model_copy(update={"unit": unit}) if unit and feature.kind == "number" else feature
 
 
 def _fit_derived(features: Sequence[Feature], train: Part) -> Sequence[Feature]:
@@ -177,17 +187,23 @@ def _fit_derived(features: Sequence[Feature], train: Part) -> Sequence[Feature]:
 
 
 def _describe_holidays(features: Sequence[Feature]) -> list[str]:
-    """Return a note on holidays if scores are reported on parts of the training rows."""
+    """Return a note on holidays if scores are reported on parts of the training rows.
+
+    Raises:
+        RecipeError: If the recipe has holidays then, which these rows' targets may have chosen.
+    """
     facts = get_training_facts()
     if not facts.scores_training_rows:
         return []
-    if any(each.holidays for each in features):
-        return [
-            Problem(
-                "if the `holidays` in `features` come from a run on these rows, the held-out targets have chosen them,"
-                " and validation scores are too good: leave out `features`"
-            )
-        ]
+    for feature in (each for each in features if each.holidays):
+        if began_before_0_10():
+            return []
+        raise RecipeError(
+            f"`features` has `holidays` for `{feature.name}`. If a run on these rows has chosen them, it has seen the"
+            " targets that are now held out, and validation scores would be too good",
+            "remove `holidays` from [[task.features]], and give known holidays a column of the table; or validate on a"
+            " `test_file`",
+        )
     if facts.may_inspect_rows and any(each.season for each in features):
         return ["dates get no inputs for holidays, since the held-out targets would choose them"]
     return []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, normalize_name
+from quorate.tasks.columns.common_units import convert_columns
 from quorate.tasks.columns.conditions import apply_conditions
 from quorate.tasks.columns.derived import locate_derived
 from quorate.tasks.columns.encoding import Feature, inputs, list_surprises, targets
@@ -146,10 +147,13 @@ def encode_new_rows(
         rows = read(needed=needed)
     except DataError:  # maybe what is to be predicted is filled with something else
         rows = read(needed={each.name: needed[each.name] for each in features[:-1]})
+    units = {each.name: each.unit for each in features[:-1]}
+    rows = replace(rows, columns=convert_columns(rows.columns, units, "in the training"))
     y, notes = None, [*rows.notes, *list_surprises(rows.columns, features[:-1])]
     notes += list_far_values(rows.columns, features[:-1], _ranges or {})
     with suppress(DataError):  # most files with new rows have no targets
-        y, known = targets(rows.columns, features[-1])
+        outcome = convert_columns(rows.columns, {features[-1].name: features[-1].unit}, "in the training")
+        y, known = targets(outcome, features[-1])
         y = y if len(known) == len(rows) else None
         if 0 < len(known) < len(rows):
             notes.append(f"no metrics: only {len(known):,} of {len(rows):,} rows have `{features[-1].name}`")

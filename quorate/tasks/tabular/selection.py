@@ -26,6 +26,7 @@ from quorate.tasks.data_gate.uses import is_key, require_countable
 from quorate.tasks.disclosure.tables import site_checks
 from quorate.tasks.disclosure.tables.plan import PlannedStudy
 from quorate.tasks.disclosure.tables.plan_outcomes import require_readable
+from quorate.tasks.disclosure.tables.rare_codes import blank_rare_codes
 from quorate.tasks.disclosure.tables.undefined import blank_undefined, list_checked_atoms
 from quorate.tasks.formula.terms import Formula
 from quorate.tasks.readers.old_reading import use_old_reading
@@ -139,6 +140,8 @@ class Source:
     _before_0_6: bool = field(default_factory=began_before_0_6)
     _before_0_8: bool = field(default_factory=began_before_0_8)
     _before_0_10: bool = field(default_factory=began_before_0_10)
+    _units: tuple[tuple[str, str], ...] = ()
+    """The columns that are converted, and their units."""
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -257,7 +260,12 @@ def _judge_whole_table(gate: DataGate, columns: ByName[Column], roles: Roles, no
     for name in columns:
         if defined[name] is not columns[name]:
             notes.append(f"`{name}`: rare values that don't fit the formula, or are impossible times, count as missing")
-    columns = defined
+    columns = ByName(defined)
+    if gate.rules.needs_complete_rows and not began_before_0_10():
+        for name, column in defined.items():
+            columns[name] = blank_rare_codes(gate, column)
+            if columns[name] is not column:
+                notes.append(f"`{name}`: rare values such as 999 that are far from all others count as missing")
     judged = ByName(columns)
     for name in map(columns.resolve_name, counted):
         judged[name] = site_checks.blank_excluded(columns[name], roles.conditions)
@@ -321,6 +329,7 @@ def _read_table_rows(source: Source, files: str | Sequence[str], roles: Roles) -
         source.site,
         texts=group,
         keeps_codes=not source.is_old,
+        _units=dict(source._units),
     )
     try:
         return read()

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 import quorate
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
+from quorate.core.errors import DataError, QuorateError, QuorateWarning, RecipeError
 from tests.engines.federation_lab import create_identities
 from tests.runs.device_runs import FEDERATED, federate, make_recipe
 from tests.runs.model.samples import TABLE, train, write_table
@@ -37,8 +37,8 @@ def test_another_target_or_unit_is_named(tmp_path):
     task = TABLE | {"weights": str(train(tmp_path, "first").folder)}
     with pytest.raises(RecipeError, match="trained with the target `sick`"):
         train(tmp_path, task=task | {"target": "ward"})
-    (tmp_path / "t.csv").write_text((tmp_path / "t.csv").read_text().replace(" mg", " g"))
-    with pytest.warns(QuorateWarning, match="`dose` has the unit `g`, but had `mg`"):
+    (tmp_path / "t.csv").write_text((tmp_path / "t.csv").read_text().replace(" mg", " ml"))
+    with pytest.raises(DataError, match="`dose` has the unit `ml`, but `mg`"):
         train(tmp_path, task=task)
 
 

@@ -36,7 +36,6 @@ def test_files_frames_and_rows_give_the_same_columns(run, tmp_path):
 @pytest.mark.parametrize(
     ("change", "note"),
     [
-        ({"dose": "1 g"}, "`dose` has the unit `g`, but had `mg`"),
         ({"age": 999}, "`age` is far outside the training range in 1 of 1 rows, such as 999"),
         ({"ward": "north"}, "`ward`: unknown categories"),
     ],
@@ -46,6 +45,28 @@ def test_unusual_values_are_pointed_out(run, change, note):
         run.predict([ROW | change])
     with roles.serve_whole_model(run.folder, None, None, BatchSettings()) as running:
         assert note in running.service.predict_rows([ROW | change])[1]["notes"][0]
+
+
+def test_known_units_are_converted_and_others_are_refused(run):
+    assert run.predict([ROW | {"dose": "0.48 g"}]) == run.predict([ROW | {"dose": "480 mg"}])
+    with pytest.raises(DataError, match="`dose` has the unit `ml`, but `mg` in the training"):
+        run.predict([ROW | {"dose": "480 ml"}])
+
+
+def test_a_site_file_beside_new_rows_keeps_what_the_training_knew(tmp_path):
+    rows = [f"{100 * (row % 9)},{row % 7},{'ab'[row % 2]}" for row in range(40)]
+    (tmp_path / "t.csv").write_text("\n".join(["dose,lab,sick", *rows]))
+    (tmp_path / "site.toml").write_text("[columns]\ndose.factor = 0.001\nlab.missing = [6]")
+    run = train(tmp_path)
+    expected = run.predict([{"dose": 500, "lab": None}])
+    new = tmp_path / "new"
+    new.mkdir()
+    (new / "t.csv").write_text("grams,lab\n0.5,6")
+    (new / "site.toml").write_text('[columns.dose]\nfrom = "grams"')
+    with pytest.raises(DataError, match=r"with factor = 0\.001"):
+        run.predict(new / "t.csv")
+    (new / "site.toml").write_text('[columns.dose]\nfrom = "grams"\nfactor = 1')
+    assert run.predict(new / "t.csv") == expected
 
 
 def test_ambiguous_cells_are_read_as_in_the_training(tmp_path):

@@ -7,7 +7,7 @@ import statsmodels.formula.api as smf
 import tomli_w
 
 from quorate.runs.federation.own_results import limit_comparisons
-from quorate.statistics.checks.findings import _TEXTS
+from quorate.statistics.regression.labels import list_names
 from quorate.tasks.data.description import Difference
 from tests.sites.disclosure.federation import FILE, Federation
 from tests.sites.site.trial_tables import make_tables
@@ -77,9 +77,9 @@ def test_absolute_risks_are_pooled_only(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_study_warns_of_each_kind_of_fault_without_a_sites_figures(tmp_path):
+def test_a_study_finds_each_kind_of_fault_without_a_sites_figures(tmp_path):
     random = np.random.default_rng(0)
-    numbers = ["larger", "smaller", "range", "constant", "sentinel", "missing", "selective", "leak", "unit"]
+    numbers = ["larger", "smaller", "range", "constant", "sentinel", "missing", "selective", "leak"]
     rows = pd.DataFrame({name: random.normal(80, 6, 1500).round(1) for name in numbers})
     rows["codes"] = random.integers(0, 2, 1500)
     rows["frequencies"] = (random.random(1500) < 0.2) * 1
@@ -97,14 +97,17 @@ def test_a_study_warns_of_each_kind_of_fault_without_a_sites_figures(tmp_path):
     own["codes"] += 1
     own["frequencies"] = 1 - own["frequencies"]
     own["sick"] = own["sick"].mask(own.index % 7 == 0)
-    for site, table in enumerate(tables):
-        table["unit"] = table["unit"].astype(str) + (" lb" if site == 1 else " kg")
     columns = [*numbers, "codes", "frequencies"]
-    recipe = make_study("sick ~ " + " + ".join(columns), study={"describe": False})
+    faults = ["larger: scale", "smaller: scale", "sentinel: far value"]
+    faults += [f"{name}: {name}" for name in ("range", "constant", "selective", "codes", "frequencies")]
+    recipe = make_study("sick ~ " + " + ".join(columns), study={"describe": False, "accept": faults})
     outcome = run(tmp_path, recipe, [each.to_csv(index=False) for each in tables])
-    kinds = [*((name, name) for name in columns), ("sick", "no outcome"), ("selective", "leak")]
-    expected = {_TEXTS[kind].format(column=name, where="at site `site-1`") for name, kind in kinds}
-    assert {each for each in outcome.study.regression.warnings if " at site" in each} == expected
+    assert f"accepts these findings of the checks as real: {list_names(sorted(faults))}." in " ".join(
+        outcome.study.notes
+    )
+    limits = [each for each in outcome.study.regression.warnings if " at site" in each]
+    assert [each.split("`")[1] for each in limits] == ["leak", "missing", "selective", "sick"]
+    assert all("at site `site-1`" in each for each in limits)
     assert not list_figures(outcome)
 
 
@@ -113,8 +116,9 @@ def test_a_site_judges_itself_if_only_the_server_asks_for_results_by_site(tmp_pa
     monkeypatch.setattr("quorate.programs.regression.keeps_results", lambda privacy: False)
     tables = make_tables()
     tables[1] = [row | {"age": 12 * row["age"]} for row in tables[1]]
-    outcome = run(tmp_path, make_study("cost ~ age", study={"describe": False}), tables)
-    assert "`age` has a different scale at site `site-1`" in " ".join(outcome.study.regression.warnings)
+    federation = Federation(tmp_path, tables, private_defaults=True, min_cell=1)
+    outcome = federation.run(tomli_w.dumps(make_study("cost ~ age", study={"describe": False})))
+    assert "`age` has a different scale at site `site-1`" in outcome.why
 
 
 @pytest.mark.integration

@@ -151,6 +151,5 @@ def test_groups_are_not_mistaken_for_codes_but_a_real_code_is_found(tmp_path, si
     tables = [[draw_row() for _ in range(size)] for _ in range(3)]
     for row in tables[0][:20]:
         row["weight"] = 999
-    study = Federation(tmp_path, tables).run_with_true_values(REGRESSION.format("")).study
-    (warning,) = study.regression.warnings
-    assert warning.startswith("`weight` has a frequent value far from the others at site `site-0`.")
+    _, fault = Federation(tmp_path, tables).run_with_true_values(REGRESSION.format("")).why.splitlines()
+    assert fault.startswith("`weight` has a value far from the others at site `site-0`.")

@@ -32,7 +32,7 @@ def _list_of_maximum():
         without = trial.change(task={"formula": "sick ~ age"})
         yield Remedy("findings: Remove a predictor", trial, without, estimates(), "from `formula`")
     yield Remedy("findings: set `ridge = 1.0`", leaking, leaking.change(program={"ridge": 1.0}), has_terms("dose"))
-    yield Remedy("checks/findings: known only afterwards", leaking, leaking.fit("sick ~ age"), estimates())
+    yield Remedy("checks/faults: known only afterwards", leaking, leaking.fit("sick ~ age"), estimates())
 
     quasi = regress("sick ~ age + ward", rows=overwrite(ROWS, ROWS.ward == "c", sick=0), study=OPEN)
     joined = quasi.change(site_file='[columns.ward]\nvalues = {a = "a", b = "b", c = "b"}')
@@ -102,34 +102,56 @@ def _list_of_checks():
     by_dose = regress("cost ~ age + dose")
     clean = estimates(pooled=lambda rows: ROWS)
     scaled = by_dose.change(rows=overwrite(ROWS, AT_LAST_SITE, dose=ROWS.dose * 1000))
-    yield Remedy("checks/findings: as `factor`", scaled, _map(scaled, "[columns.dose]\nfactor = 0.001"), clean)
+    yield Remedy("checks/faults: If the unit differs", scaled, _map(scaled, "[columns.dose]\nfactor = 0.001"), clean)
+    accepted = scaled.change(study={"accept": ["dose: scale"]})
+    yield Remedy("checks/faults: write accept", scaled, accepted, estimates(), 'accept = ["dose: scale"]')
+    labelled = by_dose.change(rows=ROWS.assign(dose=ROWS.dose.astype(str) + " mg"), study={"units": {"dose": "g"}})
+    yield Remedy(
+        "workloads/regression: as its label", labelled, labelled.change(study={"units": {"dose": "mg"}}), clean
+    )
     shifted = by_dose.change(rows=overwrite(ROWS.assign(dose=ROWS.dose + 50), AT_LAST_SITE, dose=ROWS.dose + 65))
-    yield Remedy("checks/findings: Check its unit", shifted, by_dose, clean)
+    yield Remedy("checks/faults: Check its unit", shifted, by_dose, clean)
     constant = by_dose.change(rows=overwrite(ROWS, AT_LAST_SITE, dose=5.0))
-    yield Remedy("checks/findings: how it was exported", constant, by_dose, clean)
+    yield Remedy("checks/faults: how it was exported", constant, by_dose, clean)
     marked = by_dose.change(rows=overwrite(ROWS, range(2, 45, 3), dose=999.0))
     goal = estimates(pooled=lambda rows: rows[rows.dose < 999])
-    yield Remedy("checks/findings: as `missing`", marked, _map(marked, "[columns.dose]\nmissing = [999]"), goal)
+    yield Remedy("checks/faults: list it as missing", marked, _map(marked, "[columns.dose]\nmissing = [999]"), goal)
 
     coded = regress("cost ~ age + sex", rows=overwrite(ROWS, AT_LAST_SITE & (ROWS.sex == "f"), sex="w"))
     yield Remedy(
-        "checks/findings: coded differently", coded, _map(coded, '[columns.sex]\nvalues = {w = "f", m = "m"}'), clean
+        "checks/faults: coded differently", coded, _map(coded, '[columns.sex]\nvalues = {w = "f", m = "m"}'), clean
     )
     skewed = ROWS.assign(sex=np.where(ROWS.index % 5, "f", "m"))
     swapped = coded.change(rows=overwrite(skewed, AT_LAST_SITE, sex=skewed.sex.map({"f": "m", "m": "f"})))
     mapped = _map(swapped, '[columns.sex]\nvalues = {f = "m", m = "f"}')
-    yield Remedy("checks/findings: codes are swapped", swapped, mapped, estimates(pooled=lambda rows: skewed))
+    yield Remedy("checks/faults: codes are swapped", swapped, mapped, estimates(pooled=lambda rows: skewed))
 
-    blank = LOGISTIC.change(
-        rows=ROWS.assign(sick=ROWS.sick.astype("Int64").mask(AT_LAST_SITE & (ROWS.index % 2 == 0) & (ROWS.sick == 0)))
+    blank = LOGISTIC.change(rows=ROWS.assign(sick=ROWS.sick.astype("Int64").mask(AT_LAST_SITE & (ROWS.sick == 0))))
+    yield Remedy("checks/faults: fill these cells in", blank, LOGISTIC, clean)
+    selective = by_dose.fit("sick ~ age + dose")
+    selective = selective.change(rows=ROWS.assign(dose=ROWS.dose.mask((ROWS.sick == 0) & (ROWS.index % 4 > 0))))
+    yield Remedy("checks/faults: fill the values in", selective, selective.change(rows=ROWS), clean)
+    yield Remedy("checks/faults: leave the column out", selective, selective.fit("sick ~ age"), clean)
+    copied = by_dose.change(rows=pd.concat([ROWS, ROWS[AT_LAST_SITE]], ignore_index=True))
+    yield Remedy("checks/faults: remove the copies", copied, by_dose, clean)
+    periods = regress("Surv(days, sick) ~ age", task={"group": "key"}).change(rows=TWICE.assign(start=0))
+    overlapping = periods.fit("Surv(start, days, sick) ~ age")
+    start = np.where(ROWS.index % 6 < 3, 0, ROWS.days.shift(3))
+    successive = overlapping.change(rows=TWICE.assign(start=start, days=start + ROWS.days))
+    yield Remedy("checks/faults: correct them", overlapping, successive, _has_entries)
+    times = ROWS.days.astype(str) + " days"
+    hours = regress(
+        "Surv(days, sick) ~ age",
+        rows=ROWS.assign(days=times.mask(AT_LAST_SITE, (24 * ROWS.days).astype(str) + " h")),
+        rules={},
     )
-    yield Remedy("checks/findings: fill them in", blank, LOGISTIC, clean)
+    yield Remedy("checks/faults: Write unit", hours, hours.change(site_file='[columns.days]\nunit = "days"'), clean)
     misspelt = LINEAR.change(task={"rows": {"ward": ["a", "bb"]}})
     goal = estimates(pooled=lambda rows: ROWS[ROWS.ward != "c"])
-    yield Remedy("checks/findings: its spelling", misspelt, LINEAR.change(task={"rows": {"ward": ["a", "b"]}}), goal)
+    yield Remedy("checks/faults: its spelling", misspelt, LINEAR.change(task={"rows": {"ward": ["a", "b"]}}), goal)
     halves = regress("grade ~ age", rows=ROWS.assign(grade=pd.Series(np.where(ROWS.sick, 2.5, 0.5 + ROWS.index % 2))))
     goal = estimates(formula="sick ~ age")
-    yield Remedy("checks/findings: name one as", halves, halves.change(task={"event": "2.5"}), goal, "`event` in")
+    yield Remedy("checks/faults: name one as", halves, halves.change(task={"event": "2.5"}), goal, "`event` in")
 
 
 def _map(trial, text):

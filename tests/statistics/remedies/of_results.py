@@ -35,12 +35,9 @@ def _list_of_tables():
     selected = regress("cost ~ age", task={"rows": {"dose": {"min": 1.1}}})
     yield Remedy(source, selected, selected.change(study=OPEN), _has_exclusions, "numbers of excluded rows")
     rare = overwrite(ROWS, (ROWS.site == 2) & (ROWS.index > 14), sick=0)
-    by_site = regress("sick ~ age", rows=rare, program={"site_effects": True})
+    by_site = regress("sick ~ age", rows=rare, program={"site_effects": True}, study={"accept": ["sick: constant"]})
     yield Remedy(source, by_site, by_site.change(study=OPEN), has_terms("(intercept)"), "the intercept and the site")
     yield Remedy(source, by_site, by_site.change(study=OPEN), _has_site_metrics, "metrics")
-    kept = regress("sick ~ age", rules={}, privacy={"secure_aggregation": True, "results_by_client": False})
-    sent = kept.change(privacy={"results_by_client": True})
-    yield Remedy("regression_results: `results_by_client = true`", kept, sent, _has_site_columns)
     curves = COX.change(study={"times": [1, 50]})
     yield Remedy(source, curves, curves.change(study=OPEN), has_curve(), "survival curves")
 
@@ -108,10 +105,6 @@ def _list_of_curves():
 
 
 UNMASKED = COX.change(rules={"secure_aggregation": False, "site_sums": True}, privacy={"secure_aggregation": False})
-
-
-def _has_site_columns(trial, study):
-    return any(each.site is not None for each in study.cohort.columns)
 
 
 def _mask(trial):

@@ -132,7 +132,7 @@ class Trial:
             patch.setattr("quorate.runs.run_folder.write_report", lambda *paths: None)
             patch.setattr(gate, "resolve_path", functools.cache(gate.resolve_path))  # there are no links
             if not is_whole:
-                patch.setattr("quorate.statistics.details.check_data", _find_nothing)
+                patch.setattr("quorate.programs.regression.check_data", _find_nothing)
                 patch.setattr("quorate.programs.regression.list_schemes", lambda *arguments, **named: [])
             for name, value in self.limits.items():
                 patch.setattr(name, value)

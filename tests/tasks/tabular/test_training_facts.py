@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from quorate.core.errors import RecipeError
-from tests.tasks.tabular.tables import draw_patients, list_warnings, load
+from tests.tasks.tabular.tables import draw_patients, load
 
 FEDERATED = {"program": {"name": "federated", "rounds": 1}}
 ADAM = {"optimizer": {"name": "adam"}}
@@ -36,9 +36,10 @@ def test_protected_or_held_out_rows_choose_no_inputs(tmp_path, more, expected):
     assert {*day, *rain} & {"holidays", "knots", "reach", "hours"} == expected
 
 
-def test_folds_warn_of_copied_holidays(tmp_path):
+def test_folds_refuse_copied_holidays(tmp_path):
     settled = load(tmp_path, draw_sales(), target="sales", test=0.05).settled
-    assert "`holidays`" in "".join(list_warnings(load(tmp_path, more=FOLDS, target="sales", **settled)))
+    with pytest.raises(RecipeError, match="remove `holidays`"):
+        load(tmp_path, more=FOLDS, target="sales", **settled)
 
 
 @pytest.mark.integration

@@ -14,14 +14,14 @@ from quorate.statistics.cohort_layout import join_records
 from quorate.statistics.disclosure.answers.profiles import Profile, Profiler
 from quorate.statistics.disclosure.answers.support import Support
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns.conversions import parse_unit
 from quorate.tasks.common.table_facts import TableFacts
 from quorate.tasks.people.grouping import order_group_sizes
 from quorate.tasks.people.identities import get_people
 from quorate.tasks.records import Floats, Integers, Records, Schema
 from quorate.tasks.tabular import leaks
 
-ROW_FLAGS = ("blank groups", "", "duplicates", "overlaps")
-"""The second one is no longer set, since a task refuses repeated ids. Stored answers have its place."""
+ROW_FLAGS = ("blank groups", "duplicates", "overlaps")
 LEAST_GROUP = 5
 """Every site describes groups of at least so many people, so that findings don't depend on how a study is run."""
 _KEPT = -1.0  # in place of the first column's number of people
@@ -68,6 +68,8 @@ class Descriptions(NamedTuple):
 class ProfilesView:
     """The `Profile` of each column, the shares of its categories, `ROW_FLAGS`, and which listed values occur.
 
+    "directions" has `Profiler.find_direction` for each frequent category of a predictor, or first for its numbers.
+
     Args:
         is_sent: Whether the description leaves the site as it is. A site that keeps its results then hands out none.
     """
@@ -83,15 +85,15 @@ class ProfilesView:
         return {
             "profiles": profiles,
             "shares": (len(columns), levels),
+            "directions": (len(columns), levels),
             "flags": (len(ROW_FLAGS),),
             "listed": (len(self.schema._listed),),
         }
 
     def read(self, site: Site, arguments: Arrays) -> Descriptions:
         limits = site.disclosure
-        profiler = Profiler(
-            order_group_sizes(max(LEAST_GROUP, limits.own_min_cell), limits.min_cell), limits.min_people
-        )
+        sizes = order_group_sizes(max(LEAST_GROUP, limits.own_min_cell), limits.min_cell)
+        profiler = Profiler(sizes, limits.min_people, limits.has_rules)
         arrays = self._describe(site, profiler)
         return Descriptions(arrays, tuple(profiler.support), site.train.count_people())
 
@@ -104,7 +106,8 @@ class ProfilesView:
             own["profiles"][0, 0] = _KEPT
             return own
         records = join_records(site, self.schema)
-        if site._read_facts is None or not profiler.has_enough(get_people(records)):
+        has_enough = profiler.has_enough(get_people(records))
+        if site._read_facts is None or (site.disclosure.has_rules and not has_enough):
             return own
         facts = site._read_facts()
         if not facts.is_compared:
@@ -116,23 +119,32 @@ class ProfilesView:
             is_used = np.isfinite(values)
             if column.role == "criterion":
                 is_used &= facts.removed_by < 0
-            elif column.role != "target":
+            elif column.role == "target":
+                profile = profile._replace(
+                    selective=profile.missing >= 0.1 and self._has_only_events(records, profiler)
+                )
+            else:
                 profile = self._relate_to_outcome(profile, column, values, records, profiler)
             if column.levels:
                 cells = values[is_used].astype(np.int64)
                 own["shares"][index, : column.levels] = profiler.estimate_shares(cells, people[is_used], column.levels)
-            else:
+            if column.role == "predictor":
+                directions = _find_directions(column, values, own["shares"][index], records, profiler)
+                own["directions"][index, : len(directions)] = directions
+            numbers = self._read_numbers(column, values[is_used])
+            if numbers is not None:
                 is_time = column.role in ("time", "entry")
-                profile = profile._replace(sentinel=profiler.has_sentinel(values[is_used], people[is_used], is_time))
+                profile = profile._replace(sentinel=profiler.has_sentinel(numbers, people[is_used], is_time))
             if units.has(column.name):
-                spelling = units[column.name].lower().replace("\N{MICRO SIGN}", "u").removesuffix("s")
-                profile = profile._replace(unit=zlib.crc32(spelling.encode()) % 4096)
+                profile = profile._replace(unit=_hash_unit(units[column.name]))
             own["profiles"][index] = profile
+        if not has_enough:  # the flags above need no comparison with other sites
+            return own
         # Rows without an id have no people to count, and the flag says nothing of their values.
-        flagged = [np.flatnonzero(facts.lacks_group), facts.person[:0]]
+        flagged = [np.flatnonzero(facts.lacks_group)]
         overlaps = _find_overlaps(records, records.person if self.schema.has_groups else get_people(records))
-        flagged += [get_people(records)[rows] for rows in (_find_duplicates(records), overlaps)]
-        own["listed"][:] = [profiler.is_common(facts.person[rows]) for rows in facts.has_listed.T]
+        flagged += [get_people(records)[rows] for rows in (_find_duplicates(records, self.schema.has_groups), overlaps)]
+        own["listed"][:] = [profiler.occurs(facts.person[rows]) for rows in facts.has_listed.T]
         own["flags"][:] = list(map(profiler.is_common, flagged))
         return own
 
@@ -149,6 +161,28 @@ class ProfilesView:
             yield records.entry, people
         for values in facts.criteria.T:
             yield values, facts.person
+
+    def _read_numbers(self, column: Checked, values: Floats) -> Floats | None:
+        """Return a column's finite values (n,) as numbers, also if they are an outcome's classes; None for texts."""
+        if not column.levels:
+            return values
+        if column.role != "target":
+            return None
+        try:
+            codes = np.array(self.schema._classes or self.schema.target.categories, dtype=np.float64)
+        except ValueError:
+            return None
+        return np.asarray(np.append(codes, np.nan)[values.astype(np.int64)])
+
+    def _has_only_events(self, records: Records, profiler: Profiler) -> bool:
+        """Return whether all rows with an outcome have the event, or a count that is at least 1, and most often 1."""
+        people = get_people(records)
+        if self.schema.event is not None:
+            return not profiler.occurs(people[records.target != self.schema.event])
+        if self.schema.target.categories or profiler.occurs(people[(records.target < 1) | (records.target % 1 > 0)]):
+            return False
+        ones, twos = (profiler.estimate_share(records.target == count, people) for count in (1, 2))
+        return ones > twos
 
     def _relate_to_outcome(
         self, profile: Profile, column: Checked, values: Floats, records: Records, profiler: Profiler
@@ -171,17 +205,46 @@ class ProfilesView:
         return profile._replace(leak=bool(reason))
 
 
-def _find_duplicates(records: Records) -> Integers:
-    """Return the complete rows that equal an earlier one, if they are far more than chance explains."""
+def _hash_unit(unit: str) -> int:
+    """Return a number that is the same for all spellings of a unit."""
+    known = parse_unit(unit)
+    spelling = unit.lower().replace("\N{MICRO SIGN}", "u").removesuffix("s") if known is None else repr(known)
+    return zlib.crc32(spelling.encode()) % 4096
+
+
+def _find_directions(
+    column: Checked, values: Floats, shares: Floats, records: Records, profiler: Profiler
+) -> list[float]:
+    """Return a predictor's direction, or that of each category with a share (levels,) of a tenth."""
+    rows = np.unique(get_people(records), return_index=True)[1]  # those of one person would confirm each other
+    values, outcome = values[rows], records.target[rows]
+    if not column.levels:
+        return [profiler.find_direction(values, outcome)]
+    return [
+        profiler.find_direction(np.where(np.isnan(values), np.nan, values == level), outcome)
+        if share >= 0.1
+        else np.nan
+        for level, share in enumerate(shares)
+    ]
+
+
+def _find_duplicates(records: Records, has_groups: bool) -> Integers:
+    """Return the complete rows that equal an earlier one, if they look like a part that was exported again."""
     complete = np.flatnonzero(~np.isnan(records.values).any(axis=1))  # rows with the same gaps are often equal
     if not len(complete):
         return complete
     table = np.column_stack([records.values, records.target, records.time, records.entry])[complete]
     table = np.nan_to_num(table, nan=np.inf)
-    repeated = np.setdiff1d(np.arange(len(table)), np.unique(table, axis=0, return_index=True)[1])
     chance = np.prod([np.square(np.unique(each, return_counts=True)[1] / len(table)).sum() for each in table.T])
-    is_explained = len(repeated) < len(table) * max(0.05, 20 * len(table) * chance)
-    return complete[:0] if is_explained else complete[repeated]
+    if has_groups:  # the rows of two people are no copies
+        table = np.column_stack([table, records.person[complete]])
+    _, first, copies = np.unique(table, axis=0, return_index=True, return_counts=True)
+    repeated = np.setdiff1d(np.arange(len(table)), first)
+    if len(repeated) < len(table) * max(0.05, 20 * len(table) * chance):
+        return complete[:0]
+    # `chance` is too low if columns are correlated. But chance also gives some rows three times, and others four.
+    is_uniform = np.bincount(copies)[2:].max() >= 0.9 * (copies > 1).sum()
+    return complete[repeated] if is_uniform else complete[:0]
 
 
 def _find_overlaps(records: Records, people: Integers) -> Integers:

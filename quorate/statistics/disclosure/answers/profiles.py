@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from quorate.statistics.suppression import Mask
+from quorate.tasks.columns.missing_codes import find_missing_codes
 from quorate.tasks.people.counting import count_people, count_people_by_cell
 from quorate.tasks.people.grouping import coarsen_values
 from quorate.tasks.records import Floats, Integers
@@ -18,6 +18,7 @@ LEAST_PEOPLE = 20
 _GROUPS = 20
 _SAMPLE = 5000  # rows
 _MOST_CODES = 10
+_CLEAR = 2.5  # standard errors; by chance, two sites show opposite directions in 1 of 13,000 columns
 
 
 class Profile(NamedTuple):
@@ -33,10 +34,13 @@ class Profile(NamedTuple):
         uncertainty: Its standard error.
         lowest_code: The lowest frequent value, if a few values make up the column.
         highest_code: The highest such value.
-        at_highest: The share of the higher one of two codes.
-        unit: A hash of the unit that the cells name.
-        sentinel: 1 if a frequent value is far from all others.
-        selective: 1 if values are missing much more often with one outcome.
+        at_lowest: The share of the lowest code.
+        at_highest: The share of the highest code.
+        has_two_codes: 1 if these two are all values, and 0 if there are further ones.
+        zeros: The share of the values that are 0.
+        unit: A hash of the stated unit.
+        sentinel: 1 if a value probably stands for a missing one.
+        selective: 1 if values are missing much more often with one outcome; for the outcome, if blanks replace one.
         leak: 1 if the column gives the outcome away.
     """
 
@@ -49,7 +53,10 @@ class Profile(NamedTuple):
     uncertainty: float = math.nan
     lowest_code: float = math.nan
     highest_code: float = math.nan
+    at_lowest: float = math.nan
     at_highest: float = math.nan
+    has_two_codes: float = math.nan
+    zeros: float = math.nan
     unit: float = math.nan
     sentinel: float = math.nan
     selective: float = math.nan
@@ -62,12 +69,14 @@ class Profiler:
     Args:
         sizes: The sizes of groups by which values are coarsened, one after the other.
         least: The number of people below which nothing is described.
+        has_rules: Whether not even a flag may depend on a few people.
 
     Attributes:
         support: The number of people behind each share, value and flag so far.
     """
 
-    def __init__(self, sizes: Sequence[int], least: int) -> None:
+    def __init__(self, sizes: Sequence[int], least: int, has_rules: bool = True) -> None:
+        self._has_rules = has_rules
         self._sizes = sizes
         self._size = max(sizes)
         self._least = max(LEAST_PEOPLE, least, 2 * self._size)
@@ -83,6 +92,10 @@ class Profiler:
         if count >= self._size:
             self.support.append(count)
         return count >= self._size
+
+    def occurs(self, people: Integers) -> bool:
+        """Return whether there are such rows (n,), as far as the site may tell."""
+        return self.is_common(people) if self._has_rules else len(people) > 0
 
     def estimate_shares(self, cells: Integers, people: Integers, size: int) -> Floats:
         """Return the shares (size,) of cells (n,) in tenths; 0 for few people or none, and otherwise at least 0.01."""
@@ -114,9 +127,14 @@ class Profiler:
         codes = distinct[is_code]
         most = _MOST_CODES if profile.people >= 128 else 3  # among few people, the outer codes are rare by chance
         if 2 <= len(codes) <= most and not self.is_common(people[~is_code[cells]]):
-            profile = profile._replace(lowest_code=codes[0], highest_code=codes[-1])
-            if len(codes) == 2:
-                profile = profile._replace(at_highest=self.estimate_share(values == codes[-1], people))
+            profile = profile._replace(
+                lowest_code=codes[0],
+                highest_code=codes[-1],
+                at_lowest=self.estimate_share(values == codes[0], people),
+                at_highest=self.estimate_share(values == codes[-1], people),
+                has_two_codes=len(codes) == 2 and not self.occurs(people[~is_code[cells]]),
+            )
+        profile = profile._replace(zeros=self.estimate_share(values == 0, people))
         return self._add_scale(profile, values, people)
 
     def _add_scale(self, profile: Profile, values: Floats, people: Integers) -> Profile:
@@ -139,29 +157,31 @@ class Profiler:
         return profile._replace(magnitude=round(middle, 2), uncertainty=round(uncertainty, 2))
 
     def has_sentinel(self, values: Floats, people: Integers, is_time: bool) -> bool:
-        """Return whether a frequent number is far from nearly all others, as 0 or 999 for "not measured" is.
+        """Return whether one of the values (n,) probably stands for "not measured", as 0 or 999 may."""
+        if not self._has_rules:
+            return bool(find_missing_codes(values, is_time))
+        return any(
+            self.has_enough(people[np.isfinite(values) & (values != code)]) and self.is_common(people[values == code])
+            for code in find_missing_codes(values, is_time, ignored=self._size - 1)
+        )
 
-        Of times, only nines count, since many rows may begin at 0, or end with the study.
+    def find_direction(self, values: Floats, outcome: Floats) -> float:
+        """Return 1 if the outcome clearly rises with the values, -1 if it clearly falls, and else 0.
+
+        Both have one row (n,) for each person. Ranks limit what one person can change.
         """
         is_present = np.isfinite(values)
-        distinct, rows = np.unique(values[is_present], return_counts=True)
-        frequent = distinct[rows >= self._size]
-        for value in {*frequent[:1], *frequent[-1:]}:
-            is_other = is_present & (values != value)
-            if not self.has_enough(people[is_other]):
-                continue
-            # A few extreme people must not decide.
-            others = np.sort(values[is_other])[self._size - 1 : -self._size + 1]
-            gap = max(others[0] - value, value - others[-1])
-            is_nines = re.fullmatch(r"-?9+(\.9+)?", f"{value:.10g}") is not None
-            if len(np.unique(others)) > _MOST_CODES:
-                spread = np.ptp(np.quantile(others, [0.25, 0.75]))
-                is_far = gap > (2 if value else 1) * spread or (value < 0 <= others[0] and (is_nines or value == -1))
-            else:
-                is_far = gap > np.ptp(others) > 0 and is_nines
-            if is_far and (is_nines or not is_time) and self.is_common(people[values == value]):
-                return True
-        return False
+        people = np.flatnonzero(is_present)
+        if not self.has_enough(people):
+            return math.nan
+        ranks = []
+        for column in (values[is_present], outcome[is_present]):
+            _, cells, rows = np.unique(column, return_inverse=True, return_counts=True)
+            if not self.is_common(people[cells != rows.argmax()]):
+                return 0.0
+            ranks.append((np.cumsum(rows) - rows / 2)[cells])
+        score = np.corrcoef(*ranks)[0, 1] * math.sqrt(len(people) - 1)
+        return float(np.sign(score)) if abs(score) > _CLEAR else 0.0
 
 
 def _round_down(count: int) -> float:

@@ -314,7 +314,7 @@ TASKS = {
         0,  # refused at any site before it reads a file
         (("clicks", ".csv"),),
         _CLICKS
-        | {"test_rows": one(None, 2), "label": one(None, "Label")}
+        | {"test_rows": one(None, 2), "label": one(None, "Label"), "scales": one(None, {"I1": [0.0, 1.0]})}
         | {name: one(None, ["I1"]) for name in ("numbers", "categories", "ignore", "columns")},
         trains=False,
     ),
