@@ -76,7 +76,7 @@ def plant(recipe, column, kind, change):
     own = rows[rows.site == 2].copy()
     others = rows[rows.site < 2].copy()
     if change is None:
-        return pd.concat([rows, own])
+        return pd.concat([rows, own]).drop(columns="patient")  # whose repeats would stop a site earlier
     own[column] = change(own[column], own)
     if kind == "unit":
         others[column] = others[column].astype(str) + " days"
