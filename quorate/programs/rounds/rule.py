@@ -338,6 +338,8 @@ class RoundRule:
             step = self._find_next_step()
             return step if step is not None and now >= self._find_due_time(step) + self._patience else 0
         step = self._find_credible(each.announced for each in self._present.values())
+        if self.pace.shares_gradients:  # the workers that made a round due may be gone, and no step precedes its end
+            step = max(step, self._lead)
         step = min(step, (self._method.steps or step + 1) - 1)
         return step - step % self.pace.period
 

@@ -15,7 +15,8 @@ pytestmark = [
     pytest.mark.promise,
     pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning", "ignore:Optimal order"),
 ]
-SEEDS = [pytest.param(n, marks=pytest.mark.integration) for n in (69, 682)]  # in 682, a term crosses a new welcome
+# In 480, all parties restart while a round is due. In 682, a term crosses a new welcome.
+SEEDS = [pytest.param(n, marks=pytest.mark.integration) for n in (69, 480, 682)]
 SEEDS += [pytest.param(n, marks=pytest.mark.slow) for n in range(40)]
 if "QUORATE_HISTORIES" in os.environ:
     SEEDS = range(*map(int, os.environ["QUORATE_HISTORIES"].split(":")))
