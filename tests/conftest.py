@@ -84,6 +84,10 @@ def no_earlier_script() -> None:
         work.UNSPLIT.clear()
     if (check := sys.modules.get("quorate.loops.columns.privacy_check")) is not None:
         check._LATEST.request = None  # `privacy` refuses exact columns
+    if (metrics := sys.modules.get("quorate.loops.parties.metrics")) is not None:
+        metrics._HAS_LEFT.set(False)
+    if (transport := sys.modules.get("quorate.loops.federation.worker.transport")) is not None:
+        transport._FINISHED.set(0)
 
 
 @pytest.fixture

@@ -56,6 +56,16 @@ def keeps_loader_whole(split_work: bool, federation: object, settings: Mapping[s
     return split_work and not (settings.get("already_divided") and federation is None)
 
 
+def require_pooled_metrics(loop: Loop, decider: str, place: str) -> None:
+    """Raise after a validation if something would decide by each party's own metric, and so differently at each."""
+    party = loop._step.transport.party
+    if party.own is not None and not (party.has_pooled or party.keeps_steps):
+        raise QuorateError(
+            f"{decider} would decide by this party's own metrics, and not by those of all parties' held-out rows",
+            f"call `quorate.pool_metrics(loss=loss, samples=len(held_out))` in {place}, and monitor its result",
+        )
+
+
 def must_stop(loop: Loop, given_steps: int | None) -> bool:
     """Return whether to stop a trainer with its federation. With a clock, it skips to its own end instead."""
     clock = loop._script.clock

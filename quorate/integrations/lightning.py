@@ -20,7 +20,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.core.library_versions import is_older
 from quorate.integrations import lightning_internals as internals
-from quorate.integrations.epochs import keeps_loader_whole, must_stop, require_flag
+from quorate.integrations.epochs import keeps_loader_whole, must_stop, require_flag, require_pooled_metrics
 from quorate.loops.distributed import _read_settings, distributed
 from quorate.loops.group.joining import join_processes
 from quorate.loops.group.loop_state import drop_own
@@ -327,6 +327,14 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
     def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
         """Call the strategy's `on_validation_start` before the user's hooks run."""
         trainer.strategy.on_validation_start()
+
+    def on_validation_end(self, trainer: Trainer, pl_module: Any) -> None:
+        """Refuse to stop or to lower the rate by a party's own metric."""
+        loop = trainer.strategy.loop
+        stops = any(isinstance(each, callbacks.EarlyStopping) for each in trainer.callbacks)
+        if loop is not None and (stops or any(each.reduce_on_plateau for each in trainer.lr_scheduler_configs)):
+            decider = "`EarlyStopping`" if stops else "`ReduceLROnPlateau`"
+            require_pooled_metrics(loop, decider, "`on_validation_epoch_end`, unless `trainer.sanity_checking`")
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: Any, outputs: Any, *_: Any) -> None:
         """Report to a federation, and stop with its run, which may end before the trainer has made all its steps."""

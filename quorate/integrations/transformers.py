@@ -14,12 +14,13 @@ from functools import partial, wraps
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.core.library_versions import OLDEST_FOR_TRAINER, require_attributes
 from quorate.core.torch_internals import DDP_IGNORED
-from quorate.integrations.epochs import keeps_loader_whole, must_stop, require_flag
+from quorate.integrations.epochs import keeps_loader_whole, must_stop, require_flag, require_pooled_metrics
 from quorate.loops.distributed import _read_settings, distributed
 from quorate.loops.log import log_numbers
 from quorate.loops.loop import Loop
@@ -29,7 +30,7 @@ from quorate.tasks.models import transformers_internals as internals
 for _package, _version in OLDEST_FOR_TRAINER.items():
     require("Integrations with `Trainer`", _package, version=_version)
 
-from transformers import Trainer, TrainerCallback  # noqa: E402
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback  # noqa: E402
 
 from quorate.integrations.trainer_work import TrainerWork  # noqa: E402
 
@@ -273,7 +274,12 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         self._loss = None
 
     def on_evaluate(self, *args: Any, metrics: Any = None, **kwargs: Any) -> None:
-        """Report the metrics of an evaluation to a federation."""
+        """Report an evaluation to a federation, and refuse to stop or to lower the rate by a party's own metric."""
+        trainer = self._trainer
+        stops = any(isinstance(each, EarlyStoppingCallback) for each in trainer.callback_handler.callbacks)
+        if self.loop is not None and (stops or isinstance(trainer.lr_scheduler, ReduceLROnPlateau)):
+            decider = "`EarlyStoppingCallback`" if stops else "`ReduceLROnPlateau`"
+            require_pooled_metrics(self.loop, decider, "`compute_metrics`")
         log_numbers({name: each for name, each in (metrics or {}).items() if not name.endswith(_OF_SPEED)})
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -52,7 +52,7 @@ from quorate.training.outer_optimizers import OuterOptimizer
 from quorate.training.sync_periods import Period
 
 _UNSET: Any = ...
-"""The default of a setting that is passed on only if it is given. None is a value, as in `outlier_ratio=None`."""
+"""The default of a setting that is passed on only if it is given. None is a value, as in `max_gain=None`."""
 _UNENTERED: WeakKeyDictionary[torch.optim.Optimizer, RemovableHandle] = WeakKeyDictionary()
 
 
@@ -274,8 +274,9 @@ def distributed(
             parties. Default: 1, or 3 with `secure_aggregation=True`.
         run: The name of the only run that this worker of a federation may join: the last part of the server's --out.
         downlink: The codec of the changes that a federation's server sends. Default: the same as `codec`.
-        outlier_ratio: The factor above the usual size at which a federation's server leaves out an update. None turns
-            that check off. Default: 10.
+        outlier_ratio: The factor above the usual size at which a federation takes an update for that of a broken
+            machine, and leaves it out. That also hits the large gradients of rare rows. Default: None, which leaves out
+            only updates that are not finite, or too large to compute with.
         secure_aggregation: Whether masks let a federation's server read only sums of at least three workers.
             Default: True with `privacy`, and for three or more `workers` with `samples`; otherwise False.
         members: With `secure_aggregation`, the public keys of all workers, so that the server can't add fake ones.

@@ -9,10 +9,13 @@ from itertools import cycle
 import lightning
 import pytest
 import torch
+from lightning.pytorch.callbacks import EarlyStopping
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
+import quorate
+from quorate.core.errors import QuorateError
 from quorate.integrations.lightning import QuorateStrategy
 from quorate.integrations.transformers import distribute
 from tests.integrations import split_scripts
@@ -175,6 +178,34 @@ def case_lightning_limits_and_validates_the_run_over_all_data_and_not_a_partys_o
     assert model.validations == list(range(8, 65, 8))
     assert model.rates.index(max(model.rates)) == pytest.approx(0.3 * 64, abs=3)
     assert model.rates[-1] < 0.01 * RATE
+
+
+class Validated(Regression):
+    pools = True
+
+    def validation_step(self, batch, _):
+        self.loss = self(**batch)["loss"].item()
+
+    def on_validation_epoch_end(self):
+        self.monitored = quorate.pool_metrics(loss=self.loss, samples=4)["loss"] if self.pools else self.loss
+        self.log("loss", self.monitored)
+
+
+def case_early_stopping_needs_the_pooled_metric(folder):
+    party = join()
+
+    def fit(model):
+        strategy = QuorateStrategy(split_work=True, samples=SIZES[party], **EXACT)
+        options = {"devices": 2, "max_epochs": 1, "num_sanity_val_steps": 0, "callbacks": [EarlyStopping("loss")]}
+        trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, **options, **QUIET)
+        trainer.fit(model, DataLoader(make_rows(party), BATCH), DataLoader(make_rows(party)[:4], 4))
+
+    model = Validated()
+    fit(model)
+    assert model.monitored == pytest.approx(sum(gather(model.loss)) / 2)
+    model.pools = False
+    with pytest.raises(QuorateError, match="this party's own metrics"):
+        fit(model)
 
 
 if __name__ == "__main__":

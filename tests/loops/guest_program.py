@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
@@ -438,6 +438,25 @@ def split_batches_are_those_of_one_process_or_of_the_sampler():
             split = quorate.split_batches(divided)
             split.sampler.set_epoch(epoch)
             assert [each.tolist() for each in split] == [each.tolist() for each in divided]
+
+
+@case
+def split_batches_keep_the_effect_of_class_weights():
+    draws = torch.Generator().manual_seed(0)
+    rows = TensorDataset(torch.randn(23, 3, generator=draws), (torch.arange(23) % 7 == 0).long())
+    criterion = nn.CrossEntropyLoss(torch.tensor([1.0, 9.0]))
+
+    def run(program):
+        model = nn.Linear(3, 2, bias=False)
+        optimizer = torch.optim.SGD([nn.init.zeros_(model.weight)], 0.1)
+        with quorate.distributed(model, optimizer, program) if program else nullcontext():
+            for x, y in quorate.split_batches(DataLoader(rows, 11)):
+                optimizer.zero_grad()
+                criterion(model(x), y).backward()
+                optimizer.step()
+        return model.weight
+
+    torch.testing.assert_close(run("synchronous_sgd"), run(None))
 
 
 @case

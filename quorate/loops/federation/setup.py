@@ -92,7 +92,7 @@ class Settings(BaseModel):
     outer_optimizer: _Table = "momentum"
     aggregator: _Table = "mean"
     pre_aggregator: _Table | list[_Table] = []
-    outlier_ratio: Annotated[float, Field(gt=1, allow_inf_nan=False)] | None = 10.0
+    outlier_ratio: Annotated[float, Field(gt=1, allow_inf_nan=False)] | None = None
     seed: Count = 0
     has_default_codec: bool = False
     secure_aggregation: Annotated[bool, Field(strict=True)] = False
@@ -439,6 +439,8 @@ class Setup(BaseModel):
         if other.frozen != self.frozen:
             return _describe_frozen_values(other.architecture)
         for (name, ours), (_, theirs) in zip(self.settings, other.settings, strict=True):
+            if name == "outlier_ratio" and theirs is None:  # up to 0.9, a run has had one without asking
+                continue
             if ours != theirs and name == "own_data":
                 return "it gives `samples`, but the other workers don't" if theirs else "it lacks the others' `samples`"
             if ours != theirs and name == "privacy" and ours is not None and theirs is not None:

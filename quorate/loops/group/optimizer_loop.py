@@ -386,8 +386,11 @@ class OptimizerLoop:
         record.begun += 1
         record.is_scaled = is_scaled
         self.events.before_exchange()
-        if self.traits.equal_replicas:
+        has_slices = self._gradients.sharing.has_slices
+        if self.traits.equal_replicas or (has_slices and self.traits.chooses_strategy and not self._steps_locally):
             self._gradients.weigh(self._number, self.everyone, self.training.weights)
+        elif has_slices:
+            self._gradients.sharing.weigh_alone(self._number)
         if not self.training.stream.is_on and self._measures_gain:
             self._gradients.before_average(self._number)
         # Later, a worker may wait for the update of another.

@@ -32,8 +32,9 @@ ACTIVE: ContextVar[tuple[tuple[ProcessNode, DistributedLoop], ...]] = ContextVar
 def split_batches(loader: DataLoader[Any]) -> Iterable[Any]:
     """Return a loader of this process's part of each batch, for the loop of `quorate.distributed`.
 
-    All processes together then do what one process does alone: the same batches, each sample once in a pass. With
-    `load_balancing=True`, or "auto", faster processes get more of a batch. A single process gets the loader itself.
+    All processes together then do what one process does alone: the same batches, each sample once in a pass. A slice
+    counts by the denominator of its loss, so class weights and padding keep their effect. With `load_balancing=True`,
+    or "auto", faster processes get more of a batch. A single process gets the loader itself.
 
     Args:
         loader: The same loader on all processes; its order is that of rank 0. With a `DistributedSampler`, the batches
@@ -115,6 +116,7 @@ class _SplitLoader:
             counts = sizes.popleft()
             for loop in loops:
                 loop.set_batch_sizes(counts)
+                loop._watch_slice(max(1, counts[node.rank]))
             yield each
 
     def _draw_batches(self, node: ProcessNode) -> tuple[int, list[list[Any]]]:

@@ -20,7 +20,6 @@ class Teachers:
     """The moving averages outside the model. Those within it get the values of rank 0, as all untrained parameters."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._model = model
         self._watch = AverageWatch(model)
         self._initial = compute_checksum([get_local(each) for each in model.parameters()])
 
@@ -37,12 +36,10 @@ class Teachers:
         names = sorted({name for each in replicas.gather_json([each.name for each in found]) for name in each})
         if not names:
             return
-        inside = {get_local(each).data_ptr() for each in (*self._model.parameters(), *self._model.buffers())}
         have_one_start = len(set(replicas.gather_json(self._initial))) == 1
-        copies = {each.name: each.tensors for each in self._watch.list_copies(list_script_variables())}
+        copies = {each.name: each for each in self._watch.list_copies(list_script_variables())}
         for name in names:
-            tensors = [each for each in copies.get(name, ()) if each.data_ptr() not in inside]
-            tensors = [each for each in tensors if not each.is_inference() and 0 not in each.stride()]
+            tensors = self._watch.list_outside(copies[name]) if name in copies else []
             types = replicas.gather_json([[str(each.dtype), list(each.shape)] for each in tensors])
             if all(each == types[0] for each in types):  # a script may keep its average on rank 0 alone
                 different = replicas.find_different(tensors)

@@ -154,6 +154,11 @@ class DistributedLoop(Loop):
         for loop in self._loops:
             loop.training.weights, loop.training.smallest_batch = tuple(size / sum(sizes) for size in sizes), 1
 
+    def _watch_slice(self, rows: int) -> None:
+        """Weight this process's slice of a batch by its loss's denominator; FSDP2 takes the plain mean."""
+        if not self.is_sharded:
+            self._step.gradients.watch_slice(rows, self._cleanup)
+
     def exchange(self, is_scaled: bool = False) -> None:
         """Exchange the gradients now, instead of when they are first read.
 

@@ -173,7 +173,7 @@ class GroupTransport:
         traits = get_traits(program)
         if not traits.chooses_strategy:
             name = get_program_name(program) or "this program"
-            self.party.warn_of_program(name, self._script.model, not traits.equal_replicas)
+            self.party.check_program(name, self._script.model, not traits.equal_replicas)
         return [each / self.processes.workers for each in self.processes.gather(self.party.weight)]
 
     def _bind_program(

@@ -29,6 +29,7 @@ class Mean(NamedTuple):
         outputs: The shape that this tensor has had before it was flattened.
         total_weight: For a cross-entropy, the sum of its targets' class weights, without the ignored ones.
         is_quotient: Whether the script itself divides a sum.
+        is_sum: Whether it is a sum that nothing divides; it has no `denominator` if its terms may have been divided.
     """
 
     denominator: float | None
@@ -37,6 +38,7 @@ class Mean(NamedTuple):
     outputs: Shape = ()
     total_weight: float | None = None
     is_quotient: bool = False
+    is_sum: bool = False
 
     @property
     def classes(self) -> int:
@@ -83,8 +85,8 @@ class _Number(NamedTuple):
     divisor: float | None = None
 
 
-def find_means(loss: Tensor) -> list[Mean]:
-    """Return the means in a loss, from left to right; plain sums and penalties on parameters are left out."""
+def find_means(loss: Tensor, with_sums: bool = False) -> list[Mean]:
+    """Return the means in a loss, from left to right; penalties on parameters are left out."""
     if loss.grad_fn is None:
         return []
     if loss.numel() != 1:
@@ -102,7 +104,7 @@ def find_means(loss: Tensor) -> list[Mean]:
                 means.append(found)
             else:
                 pending.append(found)
-    return means
+    return [each for each in means if with_sums or not each.is_sum]
 
 
 def _expand(number: _Number) -> list[_Number] | list[Mean]:
@@ -161,9 +163,17 @@ def _read_reduction(number: _Number, source: _Edge, is_sum: bool) -> list[Mean]:
     if not is_sum:
         return [mean]
     if number.divisor is None:
-        return []
+        return [mean._replace(denominator=None if _has_weights(number.edge, source) else 1.0, is_sum=True)]
     factor = number.factor * (number.divisor or 1.0)
     return [mean._replace(denominator=number.divisor, factor=factor, is_quotient=True)]
+
+
+def _has_weights(total: _Edge, source: _Edge) -> bool:
+    """Return whether the script multiplies or divides the terms of a sum by something that needs no gradient."""
+    if has_saved(total.node, "reduction"):
+        return False
+    is_product = source.is_operation("Mul") or source.is_operation("Div")
+    return total.is_operation("Dot") or (is_product and len(source.list_inputs()) == 1)
 
 
 def _is_parameter(edge: _Edge) -> bool:

@@ -50,23 +50,25 @@ def is_uneven(mean: Mean) -> bool:
     return not are_close(mean.total_weight, mean.positions)
 
 
-def choose_scale(earlier: Sequence[Pass], new: Pass | None) -> float:
+def choose_scale(earlier: Sequence[Pass], new: Pass | None, per_row: bool = False) -> float:
     """Return the factor that lets a micro-batch count by its denominator, relative to the step's first one.
 
     A script that multiplies its micro-batches' losses by different factors has weighted them itself.
 
     Args:
         new: None for a pass without a mean, such as that of a penalty, whose size must survive the correction.
+        per_row: Whether micro-batches of different sizes count equally, as they do in a single process.
     """
     if new is None:
         return 1 / summarize(list_parts(earlier)).correction
     mean = new.means[0]
     if not mean.denominator:
         return 0.0
-    first = next((each.means[0] for each in earlier if each.loss == new.loss and each.means[0].denominator), None)
-    if first is None or not first.denominator or not isclose(mean.factor, first.factor, rel_tol=1e-6):
+    first = next((each for each in earlier if each.loss == new.loss and each.means[0].denominator), None)
+    if first is None or not isclose(mean.factor, first.means[0].factor, rel_tol=1e-6):
         return 1.0
-    return mean.denominator / first.denominator
+    scale = mean.denominator / (first.means[0].denominator or 1.0)
+    return scale * first.rows / new.rows if per_row else scale
 
 
 def _add_denominators(means: Sequence[Mean], rows: int) -> float:

@@ -21,36 +21,37 @@ from quorate.loops.losses.means import Mean, find_means
 from quorate.loops.losses.rows import BatchRows
 from quorate.loops.losses.steps import Part, Pass, StepLoss
 from quorate.loops.script.backward import find_caller, watch_backward
-from quorate.loops.script_warnings import warn_in_script
 
 _OPEN: ContextVar[tuple[LossWatch, ...]] = ContextVar("loss watches", default=())
 _CALL = "call `quorate.set_denominator(denominator, samples=len(batch))` before `backward()`"
 _HIDDEN = (
     "Quorate can't see by what the loss divides, as in a compiled or custom function, or without `backward()` on one"
-    " number, so each batch counts by its rows. With class weights or padding, the model is then not that of the pooled"
-    f" data. Compute the loss outside that function, or {_CALL}; for a mean over rows, the denominator is `len(batch)`"
+    " number, so it can't weight the workers' batches",
+    f"{_CALL}; for a mean over rows, the denominator is `len(batch)`",
 )
-_NO_MEAN = (
-    "the loss is a sum that is not divided at the end, so each batch counts by its party's rows. If its terms were"
-    f" divided before, as by the sum of their weights, {_CALL}; otherwise, divide the sum by `len(batch)`"
+_WEIGHTED_SUM = (
+    "the loss is a sum of weighted terms that is not divided at the end, so Quorate can't see whether they were divided"
+    " before",
+    f"{_CALL}, where the denominator is that by which they were divided, such as the sum of the weights, or else 1",
 )
 _DIFFERENT = (
     "the loss adds means with different denominators, such as {first:.4g} and {second:.4g}, but a batch has only one"
-    " weight, so the gradient is not that of the parties' joined batch. Divide each part's sum by the batch's rows"
-    f" times a constant that all parties agree on; or, to let one part decide the weight, {_CALL}"
+    " weight, so the gradient would not be that of the workers' joined batch",
+    "divide each part's sum by the batch's rows times a constant that all workers agree on; or, to let one part decide"
+    f" the weight, {_CALL}",
 )
 _UNKNOWN_ROWS = (
-    "Quorate can't tell how many samples a batch has, so the parties' batches may get wrong weights;"
-    f" {_CALL}, where the denominator is that of the loss's mean"
+    "Quorate can't tell how many samples a batch has, so it can't weight the parties' batches",
+    f"{_CALL}, where the denominator is that of the loss's mean",
 )
 
 
 def set_denominator(denominator: float | Tensor, *, samples: int | None = None) -> None:
-    """Say by what the loss of the next `backward()` divides, in a loop with `samples=`.
+    """Say by what the loss of the next `backward()` divides, in a loop with `samples=` or `split_batches`.
 
     A party's batch counts in proportion to that number, as it would within a batch of all parties' rows. Quorate finds
-    it by itself for PyTorch's losses, for `mean()`, and for a sum that you divide. It warns if it needs this call, as
-    for a compiled or custom loss. In any other loop, and in a single process, the call has no effect.
+    it by itself for PyTorch's losses, for `mean()`, and for a sum that you divide. The run stops if it needs this call,
+    as for a compiled or custom loss. In any other loop, and in a single process, the call has no effect.
 
     Args:
         denominator: The number or the total weight of the values that the loss averages, such as the tokens that
@@ -94,6 +95,8 @@ class _Tally:
         self.has_pass = False
         """Whether there is any, with or without a mean."""
         self.is_hidden = False
+        self.sums: list[Pass] = []
+        """The passes whose losses have only undivided sums."""
         self.retained = 0
         """The passes that have kept their graph; the next one has another loss on the same batch."""
         self.last_parts: Sequence[Part] = ()
@@ -101,6 +104,7 @@ class _Tally:
 
     def clear(self) -> None:
         self.passes = []
+        self.sums = []
         self.has_pass = False
         self.is_hidden = False
         self.retained = 0
@@ -118,18 +122,18 @@ class _Tally:
     def list_gradients(self) -> list[Tensor]:
         return [each.grad for each in self._list_parameters() if each.grad is not None]
 
-    def begin_pass(self, new: Pass | None, joins_micro_batches: bool, stack: ExitStack) -> None:
+    def begin_pass(self, new: Pass | None, joins_micro_batches: bool, per_row: bool, stack: ExitStack) -> None:
         """Scale what a pass adds to this optimizer's gradients; those of a personal head stay as they are."""
         scale = 1.0
         if joins_micro_batches:
-            scale = steps.choose_scale(self.passes, new)
+            scale = steps.choose_scale(self.passes, new, per_row)
         self.running = None if new is None else new._replace(scale=scale)
         if scale == 1:
             return
         for parameter in self._list_parameters():
             stack.enter_context(parameter.register_hook(partial(_scale_gradient, scale)))
 
-    def end_pass(self, is_hidden: bool, keeps_graph: bool) -> None:
+    def end_pass(self, is_hidden: bool, keeps_graph: bool, summed: Pass | None) -> None:
         """Count the pass if it has reached this optimizer's parameters."""
         if self.notice_change():
             self.has_pass = True
@@ -137,6 +141,8 @@ class _Tally:
             self.retained += keeps_graph
             if self.running is not None:
                 self.passes.append(self.running)
+            if summed is not None:
+                self.sums.append(summed)
         self.running = None
 
 
@@ -159,7 +165,10 @@ class LossWatch:
         self._rows = BatchRows(model, samples, stack)
         self._tallies = list(map(_Tally, optimizers))
         self.is_active = is_active
-        self._warned: set[str] = set()
+        self.is_strict = True
+        """Whether a loss without a clear denominator is an error."""
+        self.slice_rows: int | None = None
+        """The rows of this process's slice of a batch, with `split_batches`."""
         self._lacks_rows = False
         self.given: tuple[float, int | None] | None = None
         """The arguments of `set_denominator`, until a backward pass takes them."""
@@ -177,7 +186,7 @@ class LossWatch:
     def _watch_pass(self, losses: Sequence[Tensor], keeps_graph: bool) -> AbstractContextManager[None]:
         if not self.is_active():
             return nullcontext()
-        return self.follow([mean for each in losses for mean in find_means(each)], keeps_graph)
+        return self.follow([mean for each in losses for mean in find_means(each, with_sums=True)], keeps_graph)
 
     @contextmanager
     def follow(self, means: Sequence[Mean], keeps_graph: bool) -> Iterator[None]:
@@ -185,14 +194,17 @@ class LossWatch:
         for tally in self._tallies:
             if tally.notice_change():  # by `zero_grad`
                 tally.clear()
+        sums = [each for each in means if each.is_sum]
+        means = [each for each in means if not each.is_sum]
         is_hidden = self.given is None and any(each.denominator is None for each in means)
         new = self._describe_pass(means)
+        summed = Pass(None, sums, self.slice_rows or self._rows.count(sums[0]) or 0) if sums and new is None else None
         with ExitStack() as stack:
             for tally in self._tallies:
-                tally.begin_pass(new, self.joins_micro_batches, stack)
+                tally.begin_pass(new, self.joins_micro_batches, self.slice_rows is not None, stack)
             yield
         for tally in self._tallies:
-            tally.end_pass(is_hidden, keeps_graph)
+            tally.end_pass(is_hidden, keeps_graph, summed)
 
     def _describe_pass(self, means: Sequence[Mean]) -> Pass | None:
         rows = None
@@ -205,6 +217,7 @@ class LossWatch:
         if not means:
             return None
         means.sort(key=lambda each: each.total_weight is None)
+        rows = self.slice_rows or rows
         if rows is None:
             rows = self._rows.count(means[0])
             self._lacks_rows |= rows is None or self._rows.is_guess
@@ -220,31 +233,42 @@ class LossWatch:
         return loss._replace(correction=loss.correction * tally.running.scale)
 
     def take(self, optimizer: int) -> StepLoss:
-        """Return the loss whose gradients an optimizer holds, warn if that is unclear, and begin its next step."""
+        """Return the loss whose gradients an optimizer holds, and begin its next step.
+
+        Raises:
+            QuorateError: If no weight is known to be right for these gradients.
+        """
         tally = self._tallies[optimizer]
         if not tally.list_gradients() or not self.is_active():
             tally.clear()
         elif not tally.has_pass:  # the script has set the gradients itself
             given = self._describe_pass([])
-            tally.is_hidden = given is None
+            tally.is_hidden = given is None and any(each.any() for each in tally.list_gradients())
             tally.passes = [] if given is None else [given]
         parts = steps.list_parts(tally.passes)
-        if tally.is_hidden:
-            self._warn_once(_HIDDEN)
-        elif tally.has_pass and not parts:
-            self._warn_once(_NO_MEAN)
-        if self._lacks_rows:
-            self._warn_once(_UNKNOWN_ROWS)
-        self._compare_parts(parts, tally.last_parts)
+        if self.is_strict:
+            self._require_one_weight(tally, parts)
         self.has_varied |= any(each.is_uneven for each in parts)
         if parts and tally.last_parts:
             self.has_varied |= not steps.are_close(parts[0].density, tally.last_parts[0].density)
         tally.last_parts = parts
+        summed_rows = sum(each.rows for each in tally.sums)
         tally.clear()
+        if summed_rows and not parts:  # a sum is a mean with the denominator 1
+            return StepLoss(1 / summed_rows)
         return steps.summarize(parts)
 
+    def _require_one_weight(self, tally: _Tally, parts: Sequence[Part]) -> None:
+        if tally.is_hidden:
+            raise QuorateError(*_HIDDEN)
+        if not parts and any(mean.denominator is None for each in tally.sums for mean in each.means):
+            raise QuorateError(*_WEIGHTED_SUM)
+        if self._lacks_rows:
+            raise QuorateError(*_UNKNOWN_ROWS)
+        self._compare_parts(parts, tally.last_parts)
+
     def _compare_parts(self, parts: Sequence[Part], before: Sequence[Part]) -> None:
-        """Warn of means that need different weights. Those with a fixed ratio, as for pixels and rows, need none."""
+        """Refuse means that need different weights. Those with a fixed ratio, as for pixels and rows, need none."""
         if steps.have_one_density(parts):
             return
         first = parts[0]
@@ -254,9 +278,4 @@ class LossWatch:
             for now, then in zip(parts, before, strict=True):
                 differ |= not steps.are_close(now.density * before[0].density, then.density * first.density)
         if differ:
-            self._warn_once(_DIFFERENT, first=first.denominator, second=other.denominator)
-
-    def _warn_once(self, text: str, **values: float) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            warn_in_script(text.format(**values))  # on any process, since only its batches may show the problem
+            raise QuorateError(_DIFFERENT[0].format(first=first.denominator, second=other.denominator), _DIFFERENT[1])

@@ -13,10 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
+from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import AnyBatchNorm, check_input_dimensions
 from quorate.loops.script.hooks import replace_module_method
 
@@ -50,6 +54,13 @@ class _Layer:
             result: Tensor = type(module).forward(module, inputs)
             return result
         check_input_dimensions(module, inputs)
+        if module.track_running_stats and module.num_batches_tracked is not None:
+            module.num_batches_tracked.add_(1)
+        return self.normalise(inputs)
+
+    def normalise(self, inputs: Tensor) -> Tensor:
+        """Take the place of `batch_norm` in training."""
+        module = self._module
         x = inputs.to(torch.promote_types(inputs.dtype, torch.float32))
         self._common, self._offsets, self._sums = (each.to(x) for each in (self._common, self._offsets, self._sums))
         others = [each for each in range(x.dim()) if each != 1]
@@ -90,8 +101,7 @@ class _Layer:
         if not module.track_running_stats or module.running_mean is None or module.running_var is None:
             return
         assert module.num_batches_tracked is not None
-        module.num_batches_tracked.add_(1)
-        share = 1 / float(module.num_batches_tracked) if module.momentum is None else module.momentum
+        share = 1 / max(1.0, float(module.num_batches_tracked)) if module.momentum is None else module.momentum
         module.running_mean.lerp_(mean.to(module.running_mean), share)
         module.running_var.lerp_((variance * count / max(1, count - 1)).to(module.running_var), share)
 
@@ -125,6 +135,46 @@ class _Layer:
         self._backward_calls = 0
 
 
+class _OwnForward(TorchFunctionMode):
+    """Runs the `forward` of a subclass, such as one that adds an activation, and corrects its call of `batch_norm`."""
+
+    def __init__(self, name: str, module: AnyBatchNorm, layer: _Layer) -> None:
+        super().__init__()
+        self._name = name
+        self._module = module
+        self._layer = layer
+        self._is_corrected = False
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Take the place of the module's method."""
+        self._is_corrected = False
+        with self:
+            result = type(self._module).forward(self._module, *args, **kwargs)
+        if self._module.training and not self._is_corrected:
+            raise refuse_batch_norm(self._name, "replace it by `torch.nn.GroupNorm`, or by PyTorch's own BatchNorm")
+        return result
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if function is not functional.batch_norm or not self._module.training:
+            return function(*args, **kwargs)
+        if not kwargs["training"]:  # it uses its running statistics, as a frozen layer does
+            self._is_corrected = True
+        elif kwargs["weight"] is self._module.weight and kwargs["bias"] is self._module.bias:
+            self._is_corrected = True
+            return self._layer.normalise(args[0])
+        return function(*args, **kwargs)
+
+
+def refuse_batch_norm(name: str, remedy: str) -> QuorateError:
+    """Return the error for a layer that sees only its own party."""
+    return QuorateError(
+        f"`{name}` would normalise each party's batches by their own statistics, which removes what tells their data"
+        " apart",
+        remedy,
+    )
+
+
 def list_batch_norms(model: nn.Module) -> dict[str, AnyBatchNorm]:
     """Return the layers that normalise over a batch, by name."""
     return {name: each for name, each in model.named_modules() if isinstance(each, AnyBatchNorm)}
@@ -135,18 +185,17 @@ class CommonBatchNorm:
 
     def __init__(self, model: nn.Module, stack: ExitStack) -> None:
         self._layers: list[_Layer] = []
-        self.uncorrected: list[str] = []
-        """The names of the layers that have a `forward` of their own."""
         self.get_factor: Callable[[], float] = lambda: 1.0
         """Returns the factor with which the running backward pass will count, apart from the party's weight."""
         for name, module in list_batch_norms(model).items():
             # PyTorch's own `SyncBatchNorm` already has the batches of a process group.
-            is_synchronised = isinstance(module, nn.SyncBatchNorm) and torch.distributed.is_initialized()
-            if type(module).forward in (AnyBatchNorm.forward, nn.SyncBatchNorm.forward) and not is_synchronised:
-                self._layers.append(_Layer(module, lambda: self.get_factor()))
-                stack.enter_context(replace_module_method(module, "forward", self._layers[-1].forward))
-            elif not is_synchronised:
-                self.uncorrected.append(name)
+            if isinstance(module, nn.SyncBatchNorm) and torch.distributed.is_initialized():
+                continue
+            layer = _Layer(module, lambda: self.get_factor())
+            self._layers.append(layer)
+            is_plain = type(module).forward in (AnyBatchNorm.forward, nn.SyncBatchNorm.forward)
+            forward = layer.forward if is_plain else _OwnForward(name, module, layer).forward
+            stack.enter_context(replace_module_method(module, "forward", forward))
 
     def restart(self) -> None:
         """Forget the common statistics, which a party that has just joined lacks."""

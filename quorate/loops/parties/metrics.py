@@ -10,11 +10,9 @@ from math import nan
 from numbers import Integral
 from typing import Any
 
-import torch.distributed as dist
 from torch import Tensor
 
 from quorate.core.errors import QuorateError, suggestion
-from quorate.core.torchrun import under_torchrun
 from quorate.loops.log import is_name, is_number
 from quorate.loops.parties.binned import MOST_WORDS, Binning, count_words, find_last_stage
 from quorate.loops.parties.noisy_counts import Counts
@@ -23,7 +21,7 @@ from quorate.loops.parties.party import Party
 from quorate.loops.parties.predictions import Predictions, read_column
 from quorate.loops.parties.sums import OwnMetrics, Pooled
 from quorate.loops.parties.tallies import MOST_ROWS
-from quorate.loops.script_warnings import warn_in_script
+from quorate.loops.settings import _count_processes
 from quorate.programs.rounds.messages import LONGEST_NAME, MOST_VALUES, Mean
 
 _CURRENT: ContextVar[tuple[Party, Callable[[], bool]] | None] = ContextVar("party", default=None)
@@ -37,14 +35,19 @@ OTHER_FORMS = (
     "the parties pass different metrics of their predictions; all must pass each `Auc`, `CIndex`, `ConfusionMatrix` and"
     " `Calibration`, with the same name and settings"
 )
+_OUTSIDE = (
+    "`quorate.pool_metrics` is called outside `with quorate.distributed(...)`, where the parties are not connected",
+    "move the call into the `with`, after the training loop; the model is the final one there. For a metric of this"
+    " party's rows alone, leave out the call",
+)
 _UNDEFINED = "a party's predictions have a NaN, or all held-out rows together have no pair that can be compared"
 _DROWNED = (
     "the noise hides its counts, as with few held-out rows; an AUC or a C-index also needs events, and scores that are"
     " probabilities or logits of different sizes"
 )
 _FEWER_ROWS = (
-    "a validation has the held-out rows of only {present} of the {parties} parties, so `pool_metrics` returns values"
-    " that can't be compared with those of all; early stopping and plateau rules may be misled"
+    "this validation has the held-out rows of only {present} of the {parties} parties; a party without any passes"
+    " `samples=0`"
 )
 _PARTLY_POOLED = (
     "`{name}` is NaN or missing at {lacking} of {parties} parties, so `pool_metrics` returns its mean over the rows of"
@@ -114,11 +117,11 @@ def pool_metrics(
         people: The person of each held-out row, if `privacy` has `people`. Each person then counts equally.
 
     Returns:
-        The pooled metrics of the weights that the model holds. Outside a federation or a process group, these are
-        those of this party's rows.
+        The pooled metrics of the weights that the model holds. On a single machine, these are those of its rows.
 
     Raises:
-        QuorateError: If a value is none of these, or the loop has no `samples=`.
+        QuorateError: If a value is none of these, if the loop has no `samples=`, or if a party calls this after its
+            `with`.
 
     Example:
         >>> quorate.pool_metrics(loss=0.25, accuracy=0.9, samples=200, maximize="accuracy")
@@ -157,11 +160,11 @@ def _find_means(own: OwnMetrics, count_noisy: Callable[[Party, int], Counts | No
     alone |= Binning(own.counted).run(lambda counts: counts, own.rows, 1)
     current = _CURRENT.get()
     if current is None:
-        if _HAS_LEFT.get() or dist.is_initialized() or under_torchrun():
-            text = "`quorate.pool_metrics` returns this party's own metrics outside `with quorate.distributed(...)`"
-            warn_in_script(text)
+        if _HAS_LEFT.get() or _count_processes() > 1:
+            raise QuorateError(*_OUTSIDE)
         return alone
     party, has_own_model = current
+    party.has_pooled = True
     if party.own is None:
         raise QuorateError(
             "`quorate.pool_metrics` needs parties with their own data",
@@ -236,13 +239,14 @@ def _read_goal(own: Mapping[str, Any], minimize: str | None, maximize: str | Non
 def _pool(party: Party, own: OwnMetrics, alone: Mapping[str, Mean]) -> dict[str, Mean]:
     pooled = party.sums.pool(own)
     here = f"{_describe(alone)} on this party's {own.rows:,}"
-    if pooled.problem:
+    problem = pooled.problem
+    if pooled.absent and not problem:  # its values would mislead early stopping and plateau rules
+        problem = _FEWER_ROWS.format(present=pooled.parties, parties=pooled.parties + pooled.absent)
+    if problem:
         party.log(f"this validation has no pooled result; {here} held-out rows")
-        party.warn(f"`pool_metrics` returns NaN, since {pooled.problem}")
+        party.warn(f"`pool_metrics` returns NaN, since {problem}")
         return {}
     party.log(f"{pooled.note}: {describe_means(pooled.means, pooled.rows, pooled.parties)}; {here}")
-    if pooled.absent:
-        party.warn(_FEWER_ROWS.format(present=pooled.parties, parties=pooled.parties + pooled.absent))
     counted = {each.form.name for each in own.counted}
     for name, mean in pooled.means.items():
         if mean.noise is not None and mean.value is None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError
-from quorate.loops.parties.batch_norm import list_batch_norms
+from quorate.loops.parties.batch_norm import list_batch_norms, refuse_batch_norm
 from quorate.loops.parties.sums import Sums
 from quorate.training.step_response import StepResponse
 
@@ -49,10 +49,6 @@ _LOCAL_STEPS = (
     '"{program}" takes local steps, so the model may end far worse than one that is trained on the pooled data if the'
     ' parties\' data differ; "auto" prevents that'
 )
-_BATCH_NORM = (
-    "`{name}` normalises each party's batches by their own statistics, so the model may end far worse if the parties'"
-    " data differ; {remedy}"
-)
 
 
 class OwnData(NamedTuple):
@@ -82,14 +78,6 @@ def describe_sharing(entries: int, bits: float | None, may_differ: bool = True) 
     size = entries * (bits or _BITS) / 8
     text = f"{size / 1e6:.3g} MB" if size >= 1e5 else f"{max(1, round(size / 1e3))} kB"
     return f"{_SHARING if may_differ else _AVERAGING}, and for its upload of about {text}"
-
-
-def describe_uncorrected_norm(name: str, can_be_corrected: bool) -> str:
-    """Return the warning for a layer of BatchNorm that sees only its own party."""
-    remedy = "replace it by `torch.nn.GroupNorm`, or by PyTorch's own BatchNorm"
-    if can_be_corrected:
-        remedy = 'use "auto", or replace it by `torch.nn.GroupNorm`'
-    return _BATCH_NORM.format(name=name, remedy=remedy)
 
 
 class Sampler(Protocol):
@@ -149,6 +137,8 @@ class Party:
         """Draws the batches of its passes; None takes them from the script's loader."""
         self.weigh_held_out: Callable[[Any, int], Tensor | None] | None = None
         """With `privacy`, returns the weights of its held-out rows, given their people and their number."""
+        self.has_pooled = False
+        """Whether the script has called `pool_metrics`."""
         self._steps_with_fewer = 0
         self.is_behind: Callable[[], bool] = bool
         """Returns whether the script has joined late, and its schedule is not yet where the run's is."""
@@ -190,9 +180,14 @@ class Party:
         _, different = self.sums.count(f"different {name}", [differs]) or (1, 0)
         return different < 0.5
 
-    def warn_of_program(self, program: str, model: nn.Module, steps_locally: bool) -> None:
-        """Say what a program other than "auto" may lose."""
+    def check_program(self, program: str, model: nn.Module, steps_locally: bool) -> None:
+        """Say what a program other than "auto" may lose, and refuse the BatchNorm that it can't correct."""
         if steps_locally:
             self.log(_LOCAL_STEPS.format(program=program))
-        for name in list(list_batch_norms(model))[:1]:
-            self.warn(describe_uncorrected_norm(name, can_be_corrected=True))
+        for name, module in list_batch_norms(model).items():
+            if module.training and not (isinstance(module, nn.SyncBatchNorm) and not steps_locally):
+                raise refuse_batch_norm(
+                    name,
+                    f'use "auto" in place of "{program}", or replace the layer by `torch.nn.GroupNorm`; if it is'
+                    " frozen, call its `eval()` before the `with`",
+                )

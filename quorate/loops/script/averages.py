@@ -164,6 +164,12 @@ class AverageWatch:
         """Return the averages that were found, as far as some variables lead to them."""
         return list(filter(self._is_found, self.list_copies(variables)))
 
+    def list_outside(self, copy: Copy) -> list[Tensor]:
+        """Return those tensors of a copy that are not the model's, and can be written."""
+        inside = {get_local(each).data_ptr() for each in (*self._model.parameters(), *self._model.buffers())}
+        tensors = [each for each in copy.tensors if each.data_ptr() not in inside]
+        return [each for each in tensors if not each.is_inference() and 0 not in each.stride()]
+
     def _is_found(self, copy: Copy) -> bool:
         # A script may pass one object around under several names, or bind a new one to one name in each step.
         return copy.name in self._found or any(copy.holder is each for each in self._found.values())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from statistics import fmean
 from typing import Any
@@ -104,9 +105,14 @@ class Gradients:
         self.reads[number].scale(divisor / usual)
         return count / usual
 
+    def watch_slice(self, rows: int, stack: ExitStack) -> None:
+        """Let this process's slices count by their denominators; those of a party do so anyway."""
+        if (self.outer or self).party.own is None:
+            self.sharing.watch_slice(rows, stack)
+
     def weigh(self, number: int, processes: Replicas, weights: Sequence[float] | None) -> None:
         """Make the plain average of some processes' gradients that of their joined batch."""
-        if self.outer is None:
+        if self.outer is None or self.sharing.has_slices:
             self.sharing.weigh(number, self.reads[number], processes, weights)
         elif number in self.outer.sharing.shared:
             self.outer.sharing.weigh(number, self.reads[number], processes, weights)

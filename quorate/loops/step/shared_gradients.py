@@ -173,7 +173,7 @@ class SharedGradients:
         self._has_noted_obstacle = True
 
     def _is_fault(self, own: Tensor) -> bool:
-        """Return whether a gradient is not finite, or so far above the recent ones that it would ruin all models."""
+        """Return whether a gradient is not finite, or further above the recent ones than `outlier_ratio` allows."""
         length = float(torch.linalg.vector_norm(own))
         if not isfinite(length):
             return True

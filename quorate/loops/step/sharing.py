@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from math import isclose, isnan, nan
+from statistics import fmean
 from typing import Any, Protocol
 
 from torch import nn
@@ -13,11 +15,13 @@ from quorate.loops.losses.steps import StepLoss
 from quorate.loops.losses.watch import LossWatch
 from quorate.loops.node.replicas import Replicas
 from quorate.loops.parties.batch_norm import CommonBatchNorm
-from quorate.loops.parties.party import Party, describe_uncorrected_norm
+from quorate.loops.parties.party import Party
 from quorate.loops.step.boost import RateFactors
 from quorate.loops.step.gradients_view import GradientsView
 from quorate.loops.step.reads import FirstRead
 from quorate.loops.step.shared_gradients import GradientCode, SharedGradients
+
+_RECENT_SLICES = 64
 
 
 class SharedStep(Protocol):
@@ -53,6 +57,7 @@ class Sharing:
         self._norms: CommonBatchNorm | None = None
         self._watch: LossWatch | None = None
         self._joined: dict[int, StepLoss] = {}  # the losses of all processes of a party together
+        self._densities = [deque[float](maxlen=_RECENT_SLICES) for _ in reads]
         self._exchanged: set[int] = set()  # since their last updates
         self.shared: dict[int, SharedStep] = {}
         """Those of the optimizers that share their gradients now."""
@@ -66,13 +71,23 @@ class Sharing:
             optimizers = [each.optimizer for each in self._reads]
             self._watch = LossWatch(self._model, optimizers, own.rows, is_active, stack)
             self._watch.joins_micro_batches = not self._party.keeps_steps  # Opacus clips the gradients that it sees
+            self._watch.is_strict = not self._party.keeps_steps
+
+    @property
+    def has_slices(self) -> bool:
+        """Whether each process has a slice of one batch."""
+        return self._watch is not None and self._watch.slice_rows is not None
+
+    def watch_slice(self, rows: int, stack: ExitStack) -> None:
+        """Take the rows of this process's next slice, whose loss is observed until `stack` is closed."""
+        if self._watch is None:
+            self._watch = LossWatch(self._model, [each.optimizer for each in self._reads], rows, lambda: True, stack)
+        self._watch.slice_rows = rows
 
     def correct_norms(self) -> CommonBatchNorm:
         """Give the layers of BatchNorm all parties' statistics, from the next forward pass on."""
         if self._norms is None:
             self._norms = CommonBatchNorm(self._model, self._hooks)
-            for name in self._norms.uncorrected[:1]:
-                self._party.warn(describe_uncorrected_norm(name, can_be_corrected=False))
         return self._norms
 
     def begin(self, number: int, corrects_norms: bool = True, code: GradientCode | None = None) -> bool:
@@ -113,6 +128,18 @@ class Sharing:
         if not isclose(factor, 1.0):
             reads.scale(factor)
         self._joined[number] = StepLoss(mean)
+
+    def weigh_alone(self, number: int) -> None:
+        """Weight a slice before a local step; the process's recent slices stand for those of the others."""
+        assert self._watch is not None
+        loss = self._watch.take(number)
+        factor = loss.correction
+        if loss.density is not None:
+            recent = self._densities[number]
+            recent.append(loss.density)
+            factor *= loss.density / (fmean(recent) or 1.0)
+        if not isclose(factor, 1.0):
+            self._reads[number].scale(factor)
 
     def exchange(self, number: int, step: int, is_scaled: bool) -> None:
         """Replace an optimizer's gradients by the parties' mean, in a step of the run."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
@@ -87,6 +88,8 @@ class WatchedScript:
         """Whether the script is yet to be told if all workers pass over the same data."""
         self.has_same_data = False
         """Whether `split_work` has found the same samples on all processes."""
+        self.loader: DataLoader[Any] | None = None
+        """That of the first pass of `split_work`, if it has one."""
         self.is_in_iteration = False
         """Whether the script's own code of an iteration of `split_work` is running."""
         self.unoptimized = UnoptimizedParameters(self.model, self.optimizers)

@@ -14,11 +14,11 @@ from contextlib import suppress
 from enum import Enum, auto
 from itertools import islice
 from math import ceil, inf, sqrt
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import DataLoader, Subset, TensorDataset
+from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorDataset
 
 from quorate.core.errors import QuorateError
 from quorate.loops.script.same_data import is_split
@@ -44,6 +44,10 @@ _STREAMED_ROWS = 4096  # which have as many in common if a stream has half a mil
 _SHARED = 0.2  # the least share of common samples that is no padding, as by a `DistributedSampler`
 _PATIENCE = 60.0  # seconds for reading all samples, which is needed only if they overlap
 _SMALLEST = 64  # rows of a variable that may hold data
+SEED_SPLIT = (
+    "write `import random, numpy, torch; random.seed(0); numpy.random.seed(0); torch.manual_seed(0)` at the top of the"
+    " script, or as the first line within `quorate.distributed` if the samples are drawn there"
+)
 
 
 class Verdict(Enum):
@@ -60,9 +64,7 @@ def _refuse_overlap(what: str) -> QuorateError:
     return QuorateError(
         f"the processes have different selections of the same samples in {what}, as after a random split without a"
         " seed, so some would train on the samples with which others validate",
-        "write `import random, numpy, torch; random.seed(0); numpy.random.seed(0); torch.manual_seed(0)` at the top of"
-        " the script, or as the first line within `quorate.distributed` if the samples are drawn there; if each process"
-        " is meant to have its own selection, leave out `quorate.split_work`",
+        f"{SEED_SPLIT}; if each process is meant to have its own selection, leave out `quorate.split_work`",
     )
 
 
@@ -140,12 +142,16 @@ class _Samples:
         return [[each for each, _ in found], [row for _, rows in found for row in rows]]
 
 
+def _spread_probes(size: int) -> list[int]:
+    return sorted({(size - 1) * each // (_PROBES - 1) for each in range(_PROBES)})
+
+
 def _compare_contents(samples: _Samples, keys: Sequence[Any], gather: Gather) -> Verdict:
     """Compare the data sets at a few keys; `SPLIT` only says that they differ."""
     sizes = gather(samples.size)
     probes = keys[:_PROBES]
     if all(sizes) and all(type(each) is int for each in probes):
-        probes = sorted({(min(sizes) - 1) * each // (_PROBES - 1) for each in range(_PROBES)})
+        probes = _spread_probes(min(sizes))
     first = samples.read(probes, describe_parts)
     gathered = gather(first)
     if _are_equal(gathered):
@@ -269,6 +275,44 @@ def compare_data(iterable: Any, gather: Gather) -> Verdict:
     if is_sequence(iterable):
         return _compare_indexed(_Samples(iterable), gather, what)
     return _compare_indexed(_Samples(iterable.dataset, get_sampler(iterable)), gather, what)
+
+
+class Selection(NamedTuple):
+    """The samples of a loader, for workers that can compare only a few numbers.
+
+    Args:
+        contents: A checksum of the data set from which they are taken.
+        keys: A checksum of their indices, in any order; 0 if they are all.
+        share: Their share of that data set.
+        is_random: Whether they differ at each read, so that `contents` tells nothing.
+    """
+
+    contents: int = 0
+    keys: int = 0
+    share: float = 1.0
+    is_random: bool = False
+
+
+def describe_selection(loader: DataLoader[Any], reads_whole: bool) -> Selection:
+    """Describe a loader that may be within a pass; `reads_whole`: also if it has all samples of its data set."""
+    sampler: Any = loader.sampler
+    indices = sampler.indices if isinstance(sampler, SubsetRandomSampler) else sampler
+    if not isinstance(indices, list | range | np.ndarray | Tensor):  # a second pass might disturb another sampler
+        indices = None
+    samples = _Samples(loader.dataset, indices)
+    if not samples.size:
+        return Selection()
+    selection = Selection()
+    if indices is not None or isinstance(loader.dataset, Subset):
+        keys = sorted(set(map(compute_digest, samples.list_keys(_MOST_KEYS))))
+        if len(keys) < min(samples.size, _MOST_KEYS):
+            selection = Selection(keys=compute_digest(keys), share=len(keys) / samples.size)
+    if not (reads_whole or selection.keys):
+        return selection
+    probes = _spread_probes(samples.size)
+    first = samples.read(probes, describe_parts)
+    is_random = any(samples.read(probes, describe_parts) != first for _ in range(2))
+    return selection._replace(contents=compute_digest([samples.size, first]), is_random=is_random)
 
 
 def require_no_overlap(variables: Mapping[str, Any], gather: Gather) -> None:

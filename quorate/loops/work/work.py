@@ -10,6 +10,7 @@ from os.path import basename
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
@@ -290,6 +291,7 @@ class Work:
     def _compare_workers(self, iterable: Any) -> Verdict:
         gather = self.processes.gather_replicas
         plain = iterable.iterable if isinstance(iterable, Begun) else iterable
+        self.script.loader = plain if isinstance(plain, DataLoader) else None
         first = find_first_count(plain)
         order = describe_own_order(plain) if has_indices(plain) else []
         own = [is_split(plain, self.processes.shards), first, find_length(plain), order]

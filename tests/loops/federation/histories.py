@@ -157,6 +157,7 @@ def train(seed, before_step, rate=0.06, **settings):
     model = create()
     optimizer = torch.optim.Adam(model.parameters())
     draws = torch.Generator().manual_seed(seed)
+    settings.setdefault("outlier_ratio", 10.0)  # these machines have faults
     with quorate.distributed(model, optimizer, scheduler=[], sampler=[], scaler=[], **settings) as loop:
         while not loop.is_over:
             before_step(model, loop.steps)

@@ -9,8 +9,6 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate.core.errors import QuorateWarning, RunError
-from quorate.loops.script import search
-from quorate.programs.rounds.messages import PARAMETERS
 from tests.loops.roles import is_computed
 
 MASKED = {"secure_aggregation": True, "workers": 3}
@@ -20,7 +18,6 @@ def train(machine, batches, epochs=2, validates=False, split=False, program="aut
     """Return the weights that the script has seen after each epoch, and those after the `with`."""
     x = torch.randn(4 * batches, 3, generator=torch.Generator().manual_seed(machine.number)) + machine.number
     loader = DataLoader(x, 4)
-    machine.loader = loader
     model = nn.Linear(3, 1, bias=False)
     nn.init.zeros_(model.weight)
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
@@ -39,10 +36,10 @@ def train(machine, batches, epochs=2, validates=False, split=False, program="aut
     return [*seen, model.weight.detach()[0]]
 
 
-def run(world):
+def run(world, raises=True):
     """Return the scripts' results, and their warnings."""
     with pytest.warns(QuorateWarning) as caught:
-        results = world.run()
+        results = world.run(raises=raises)
     return results, " ".join(str(each.message) for each in caught)
 
 
@@ -51,7 +48,8 @@ def test_a_small_masked_party_without_samples_ends_the_run_and_all_learn_the_rem
     machines = [
         world.start(train, n, batches=b, steps=500, program=program, **MASKED) for n, b in enumerate((3, 250, 250))
     ]
-    _, warned = run(world)
+    _, warned = run(world, raises=False)
+    assert all("a masked sum needs 3" in str(each.error) for each in machines[1:])
     record = world.stored[0]
     assert f"ended after only {record.step} of its 500 steps" in record.early_end
     assert "samples=len(dataset)" in record.early_end
@@ -82,7 +80,7 @@ def test_parties_end_too_early_unless_they_come_near_their_steps_or_stop_after_a
     machines = [
         world.start(train, n, batches=b, samples=4 * b, workers=3, steps=40, **settings) for n, b in enumerate(sizes)
     ]
-    world.run()
+    world.run(raises=not (remedy and settings["secure_aggregation"]))
     record = world.stored[0]
     assert record.is_over
     assert bool(record.early_end) == bool(remedy)
@@ -94,14 +92,14 @@ def test_parties_end_too_early_unless_they_come_near_their_steps_or_stop_after_a
 def test_a_run_that_has_lost_a_party_says_how_to_continue(world):
     machines = [world.start(train, n, batches=50, samples=200, steps=100, timeout=50, **MASKED) for n in range(3)]
     world.at(0.8, machines[0].kill)
-    world.run()
+    world.run(raises=False)
     assert "start the server with `--steps 100`" in world.stored[0].early_end
 
 
 @pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 def test_masked_parties_without_steps_learn_the_remedy_too(world):
     machines = [world.start(train, n, batches=b, samples=4 * b, **MASKED) for n, b in enumerate((2, 50, 50))]
-    world.run()
+    world.run(raises=False)
     assert all(any("had steps left. Iterate over" in line for line in each.lines) for each in (world, *machines))
 
 
@@ -118,17 +116,3 @@ def test_the_last_worker_is_not_told_that_the_run_goes_on(world):
     _, warned = run(world)
     assert "has left at step 20 of 500" in warned
     assert "goes on only if other workers have steps left" in warned
-
-
-def test_a_worker_with_a_longer_loader_reaches_its_end_with_the_model_of_the_run(world, monkeypatch):
-    monkeypatch.setattr(search, "find_loaders", lambda: [world.current.loader])
-    for number, batches in enumerate((5, 30)):
-        world.start(train, number, batches=batches, epochs=3, workers=2, program="local_sgd", period=5)
-    (short, long), warned = run(world)
-    record, state = world.stored
-    assert record.step < 20
-    assert not record.early_end
-    assert len(long) == 4
-    assert all(each.equal(state["model"][PARAMETERS]) for each in (short[-1], *long))
-    assert "about 90 steps change nothing" in warned
-    assert "samples=len(dataset)" in warned

@@ -180,7 +180,7 @@ def train_on_digits(machine, seed, classes, scale, seconds, **settings):
     images, labels = read_digits()
     rows = torch.isin(labels, torch.tensor(classes)).nonzero().flatten()
     images = images.long() + 17 * torch.arange(64) if isinstance(model[0], nn.Embedding) else images * scale / 16
-    with quorate.distributed(model, optimizer, steps=100, scheduler=schedule, **settings) as loop:
+    with quorate.distributed(model, optimizer, steps=100, scheduler=schedule, outlier_ratio=10, **settings) as loop:
         while not loop.is_over:
             machine.sleep(seconds)
             batch = rows[torch.randint(len(rows), (16,))]

@@ -238,13 +238,10 @@ def test_a_robust_run_refuses_changed_buffers(world):
 
 
 @pytest.mark.integration
-def test_changed_frozen_parameters_and_skipped_steps_of_an_endless_run_are_reported(world):
+def test_skipped_steps_of_an_endless_run_are_reported(world):
     def script(machine, **settings):
-        model, _ = create()
-        model[:3].requires_grad_(False)
-        optimizer = torch.optim.SGD(model[3].parameters(), 0.1)
+        model, optimizer = create()
         with quorate.distributed(model, optimizer, "auto", workers=2, **settings):
-            model[0].weight.data += machine.number
             for step in range(20):
                 machine.sleep(0.1 + 0.3 * machine.number)
                 take_step(model, optimizer, make_batch(machine.number, step))
@@ -253,9 +250,8 @@ def test_changed_frozen_parameters_and_skipped_steps_of_an_endless_run_are_repor
         world.start(script, number)
     with pytest.warns(QuorateWarning) as caught:
         world.run()
-    assert len(caught) == 2
+    assert len(caught) == 1
     assert "give `steps` to all workers" in str(caught[0].message)
-    assert "each worker keeps its own" in str(caught[1].message)
 
 
 @pytest.mark.filterwarnings("ignore:the script saves")

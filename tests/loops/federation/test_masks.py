@@ -166,7 +166,7 @@ def test_a_worker_whose_weights_jump_reloads_the_model(world):
         if (number, loop.steps) == (1, 5):
             model[0].weight.data[0, 0] = 100.0
 
-    run(world, 4, each_step=spoil)
+    run(world, 4, each_step=spoil, outlier_ratio=10)
     assert [sorted(each.steps) for each in world.rounds] == [[0, 1, 2, 3], [0, 2, 3], [0, 1, 2, 3]]
 
 

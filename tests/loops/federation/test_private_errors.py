@@ -42,7 +42,13 @@ def train(machine, protection, fault=None, marker=0, **settings):
         model, optimizer, _ = engine.make_private(
             module=model, optimizer=optimizer, data_loader=loader, noise_multiplier=1.0, max_grad_norm=1.0
         )
-    settings |= {"workers": 4, "steps": 8, "period": 2, "secure_aggregation": protection == "masks"}
+    settings |= {
+        "workers": 4,
+        "steps": 8,
+        "period": 2,
+        "outlier_ratio": 10,
+        "secure_aggregation": protection == "masks",
+    }
     with quorate.distributed(model, optimizer, "local_sgd", **settings) as loop:
         while not loop.is_over:
             machine.sleep(1.0)

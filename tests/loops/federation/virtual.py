@@ -23,7 +23,7 @@ from quorate.loops.federation.member.invitation import Invitation
 from quorate.loops.federation.server.kinds import make_server
 from quorate.loops.federation.server.witness import Witness
 from quorate.loops.federation.setup import to_worker
-from quorate.loops.federation.worker import connection, draws, transport
+from quorate.loops.federation.worker import connection, draws, transport, untrained_state
 from quorate.loops.log import RECEIVERS
 from quorate.loops.script import search
 from quorate.privacy.secure_aggregation.common.vaults import identity
@@ -51,6 +51,7 @@ class Machine:
         self.lines = []
         self.log = self.lines.append
         self.received = []
+        self.variables = {}  # of its script; the real ones would lead to those of all workers
         self._receivers = []
         self.connection = self._welcomed = None
         self._arrivals = deque()
@@ -240,6 +241,7 @@ class World:
             monkeypatch.setattr(module, "print_event", lambda text: self.current.log(text))
         # Searching the heap of a test process would take most of the time, and the workers share their generators.
         monkeypatch.setattr(search, "_list_instances", lambda base: self.schedulers * (base is LRScheduler))
+        monkeypatch.setattr(untrained_state, "list_script_variables", lambda: self.current.variables.items())
         monkeypatch.setattr(draws, "reseed_generators", lambda _: None)
 
     def start(self, function, number, at=0.0, rate=1e9, latency=0.001, **kwargs):

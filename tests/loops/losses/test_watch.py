@@ -12,7 +12,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.loops.losses.watch import LossWatch
 
 WORDS = 7
@@ -95,23 +95,15 @@ def test_a_micro_batch_with_an_empty_mask_adds_nothing(model, start):
     assert take_gradient(model).isfinite().all()
 
 
-def test_two_losses_keep_their_ratio_and_get_one_warning(model, start):
-    def accumulate():
-        compute_loss(model, slice(0, 4)).backward()
-        compute_loss(model, slice(4, 8)).backward()
-
-    accumulate()
-    expected = take_gradient(model)
+def test_two_losses_with_different_denominators_are_refused(model, start):
     watch = start(model)
-    accumulate()
-    with pytest.warns(QuorateWarning, match="different denominators, such as 14 and 4"):
-        assert watch.take(0).correction == 1
-    assert take_gradient(model).equal(expected)
-    accumulate()
-    assert watch.take(0).density == 14 / 4
+    compute_loss(model, slice(0, 4)).backward()
+    compute_loss(model, slice(4, 8)).backward()
+    with pytest.raises(QuorateError, match="different denominators, such as 14 and 4"):
+        watch.take(0)
 
 
-def test_means_with_a_fixed_ratio_need_no_warning(model, start):
+def test_means_with_a_fixed_ratio_are_accepted(model, start):
     watch = start(model)
     for rows in (8, 8, 3):
         logits = model(TEXTS[:rows])
@@ -119,14 +111,14 @@ def test_means_with_a_fixed_ratio_need_no_warning(model, start):
         assert watch.take(0).density is None
 
 
-def test_sums_that_are_divided_by_the_rows_and_a_constant_need_no_warning(model, start):
+def test_sums_that_are_divided_by_the_rows_and_a_constant_are_accepted(model, start):
     watch = start(model)
     for rows in (slice(0, 4), slice(4, 8)):
         (compute_loss(model, rows, reduction="sum") / (4 * 2.5) + model(TEXTS[rows]).sum((1, 2)).mean()).backward()
         assert watch.take(0).density == 2.5
 
 
-def test_a_masked_mean_beside_a_mean_over_rows_gets_a_warning(model, start):
+def test_a_masked_mean_beside_a_mean_over_rows_is_refused(model, start):
     def step(rows):
         logits = model(TEXTS[rows])
         (logits[TARGETS[rows] >= 0].mean() + logits.sum((1, 2)).mean()).backward()
@@ -134,7 +126,7 @@ def test_a_masked_mean_beside_a_mean_over_rows_gets_a_warning(model, start):
 
     watch = start(model)
     step(slice(0, 4))
-    with pytest.warns(QuorateWarning, match="different denominators"):
+    with pytest.raises(QuorateError, match="different denominators"):
         step(slice(4, 8))
 
 
@@ -178,11 +170,11 @@ def test_the_rows_of_a_whole_graph_are_its_training_nodes(model, start):
     assert watch.take(0).density == 1
 
 
-def test_a_layer_that_expects_the_time_first_gets_a_warning_if_no_loader_shows_the_rows(model, start):
+def test_a_layer_that_expects_the_time_first_is_refused_if_no_loader_shows_the_rows(model, start):
     model[0].batch_first = False
     watch = start(model)
     compute_loss(model).backward()
-    with pytest.warns(QuorateWarning, match="how many samples"):
+    with pytest.raises(QuorateError, match="how many samples"):
         watch.take(0)
 
 
@@ -196,8 +188,8 @@ def test_a_compiled_model_is_seen_through_and_a_compiled_loss_needs_its_denomina
     compiled(model).backward()
     assert watch.take(0).density == TOKENS / 8
     compiled(model).backward()
-    with pytest.warns(QuorateWarning, match="can't see by what the loss divides"):
-        assert watch.take(0).density is None
+    with pytest.raises(QuorateError, match="can't see by what the loss divides"):
+        watch.take(0)
 
 
 @pytest.mark.integration
@@ -226,8 +218,8 @@ def test_gradients_that_the_script_assigns_need_their_denominator(model, start):
     model[1].weight.grad = torch.autograd.grad(compute_loss(model), model[1].weight)[0]
     quorate.set_denominator(TOKENS)
     assert watch.take(0).density == TOKENS / 8
-    with pytest.warns(QuorateWarning, match="can't see by what the loss divides"):
-        assert watch.take(0).density is None
+    with pytest.raises(QuorateError, match="can't see by what the loss divides"):
+        watch.take(0)
 
 
 def test_pytorch_is_as_before_when_the_last_watch_has_ended(model):
@@ -253,5 +245,13 @@ def test_wrong_numbers_are_refused_on_one_machine_too(denominator, samples):
 def test_a_sum_whose_terms_were_divided_before_needs_its_denominator(model, start):
     watch = start(model)
     (compute_loss(model, reduction="none") / TOKENS).sum().backward()
-    with pytest.warns(QuorateWarning, match="not divided at the end"):
-        assert watch.take(0).density is None
+    with pytest.raises(QuorateError, match="not divided at the end"):
+        watch.take(0)
+
+
+def test_a_plain_sum_counts_as_the_mean_over_its_rows_would(model, start):
+    watch = start(model)
+    compute_loss(model, reduction="sum").backward()
+    assert watch.take(0).density == 1 / 8
+    (-0.5 * model(TEXTS[:3]).square().sum() + penalise(model)).backward()
+    assert watch.take(0).density == 1 / 3

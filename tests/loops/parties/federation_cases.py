@@ -15,7 +15,6 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
-from quorate.core.errors import QuorateWarning
 from tests.integrations.launch import run_cases
 from tests.loops.federation.machines import Federation
 from tests.loops.federation.node_cases import start_node
@@ -75,7 +74,7 @@ def case_without_samples_a_longer_loop_ends_with_the_common_model(where):
     with Federation(where) as federation:
         machines = [federation.join(train_without_samples, number) for number in range(3)]
         assert all(each.result().equal(machines[0].result()) for each in machines)
-        assert "Give `samples=len(dataset)`" in machines[0].log
+        assert "this worker's loop has ended; it waits" in machines[2].log
 
 
 def train_on_node(number, rank, size, federation):
@@ -136,8 +135,7 @@ def case_the_hospitals_get_the_pooled_model_and_the_server_keeps_each_validated_
         federation.command("export", federation.run, "--step", lines[2]["step"], "--out", out).wait()
     assert all("alone: loss" in each and "together: loss" in each and "no effect" not in each for each in logs)
     training, held_out = example["read_rows"]([folder / f"processed.{each}.data" for each in HOSPITALS])
-    with pytest.warns(QuorateWarning, match="outside `with"):  # this process has torchrun's variables
-        pooled = [example["train"](training, held_out, None, seed) for seed in range(3)]
+    pooled = [example["train"](training, held_out, None, seed) for seed in range(3)]
     losses = [example["validate"](each, *held_out.tensors)["loss"] for each in pooled]
     print("pooled:", [example["validate"](each, *held_out.tensors) for each in pooled])
     assert (len(lines), lines[-1]["samples"]) == (example["EPOCHS"], len(held_out))

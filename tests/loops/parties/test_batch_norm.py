@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 
+from quorate.core.errors import QuorateError
 from quorate.loops.parties.batch_norm import CommonBatchNorm
 
 
@@ -40,10 +41,32 @@ def test_with_steady_batches_the_parties_get_the_gradients_and_statistics_of_one
     assert "forward" not in vars(models[0][1])
 
 
-def test_a_layer_with_its_own_forward_is_named():
-    class Activated(nn.BatchNorm1d):
-        def forward(self, inputs):
-            return super().forward(inputs).relu()
+class Activated(nn.BatchNorm1d):
+    def forward(self, inputs):
+        return super().forward(inputs).relu()
 
+
+def test_a_layer_with_its_own_forward_gets_the_same_correction():
+    models = [nn.Sequential(nn.BatchNorm1d(2), nn.ReLU()), Activated(2)]
     with ExitStack() as stack:
-        assert CommonBatchNorm(nn.Sequential(nn.BatchNorm1d(2), Activated(2)), stack).uncorrected == ["1"]
+        norms = [CommonBatchNorm(each, stack) for each in models]
+        for _ in range(3):
+            x = torch.randn(8, 2)
+            outputs = [each(x) for each in models]
+            for each in norms:
+                each.follow(each.describe() + 0.1)
+    assert outputs[0].equal(outputs[1])
+    assert not outputs[1].allclose(Activated(2)(x), atol=0.01)
+    torch.testing.assert_close(*(list(each.buffers()) for each in models))
+
+
+def test_a_layer_that_normalises_by_hand_is_refused():
+    class ByHand(nn.BatchNorm1d):
+        def forward(self, inputs):
+            return inputs - inputs.mean(0)
+
+    model = nn.Sequential(ByHand(2))
+    with ExitStack() as stack:
+        CommonBatchNorm(model, stack)
+        with pytest.raises(QuorateError, match="`0` would normalise"):
+            model(torch.ones(4, 2))

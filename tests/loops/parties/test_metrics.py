@@ -8,8 +8,6 @@ from quorate.core.errors import QuorateError
 from quorate.loops.parties.metrics import pool_within
 from quorate.loops.parties.party import Party
 
-pytestmark = pytest.mark.filterwarnings("ignore:`quorate.pool_metrics` returns")
-
 
 def test_one_machine_gets_its_own_metrics():
     assert quorate.pool_metrics({"loss": torch.tensor(0.5)}, accuracy=1, samples=3) == {"loss": 0.5, "accuracy": 1}

@@ -45,11 +45,6 @@ def call(values, noise=None, **arguments):
     return SimpleNamespace(own=sent[0] if sent else None, result=result, warned=" ".join(warnings))
 
 
-@pytest.fixture(autouse=True)
-def _forget_the_loop(monkeypatch):
-    monkeypatch.setattr("quorate.loops.parties.metrics._HAS_LEFT", SimpleNamespace(set=bool))
-
-
 def count(labels, probabilities, times, events, scores=None, **arguments):
     scores = probabilities if scores is None else scores
     metrics = {

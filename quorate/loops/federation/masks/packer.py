@@ -45,7 +45,7 @@ _USUAL_BATCH = 32  # samples with a weight of 1
 _SLOWEST = 1 / 64
 _RISK = 0.3  # for the weight of late changes; a server that could set it could silence a worker
 _FIRST_MARGIN = 100.0  # times `outlier_ratio`, while the usual change is unknown
-_CLIPPED = 2.0  # times its limit that the typical block of a last change may have without a warning
+_CLIPPED = 2.0  # times its limit that the typical block of a last change may have
 _LARGEST_NUMBER = 1e12
 
 
@@ -88,6 +88,8 @@ class MaskingPacker(Packer):
         self._made_before = 0  # the same for all other fragments
         self._last_steps: set[int] = set()  # the fragments whose last changes are in transit
         self._numbers: dict[str, Tensor] = {}
+        self.has_cut_last_change = False
+        """Whether most of a last change has not fitted into its words; no later round takes the rest."""
 
     def make_replica(self, method: Method, model: OwnModel, common: Tensor) -> Replica:
         """Return the usual one."""
@@ -137,10 +139,7 @@ class MaskingPacker(Packer):
         words = join_words(change, statistics, find_weight(self._method, update), update, self._factor)
         if update.has_ended:
             self._last_steps.add(fragment)
-            if (terms.decode_peaks(words[1]) / terms.limits).median() > _CLIPPED:
-                self._warn(
-                    "this worker's last change is far larger than the earlier ones, so the model has only a part of it"
-                )
+            self.has_cut_last_change |= bool((terms.decode_peaks(words[1]) / terms.limits).median() > _CLIPPED)
         own, self.opening = open_masks(KeyHolders(), self._holder.begin_upload())
         masked = add_masks(words, terms.compute_subject(fragment), terms.holders, own)
         return {str(fragment): (torch.tensor([terms.number], device="cpu"), *masked)}

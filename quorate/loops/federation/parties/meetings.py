@@ -145,7 +145,7 @@ class Meetings:
 
     def receive(self, worker: int, term: Term, tensors: Tensors, time: float) -> None:
         """Take a term, or raise `InvalidMessage`."""
-        if term.topic == "count" and not 0 < term.numbers < MOST_COUNTS - len(term.bids):
+        if term.topic == "count" and not terms.is_at_end(term) and not 0 < term.numbers < MOST_COUNTS - len(term.bids):
             raise InvalidMessage(f"a count of {term.numbers} numbers")
         received = Received(term, self._adder.read(worker, term, tensors), time)
         if term.position is not None:
@@ -250,9 +250,12 @@ class Meetings:
         return max(0, (self._method.workers if counted is None else round(counted[0])) - len(present))
 
     def _choose_count(self, now: float) -> Waiting[None] | None:
-        group = _select_like_oldest(self._select("count"))
+        counts = self._select("count")
+        group = _select_like_oldest({worker: each for worker, each in counts.items() if not terms.is_at_end(each.term)})
         if not group:
-            return None
+            return self._choose_sum_at_end(counts, now) if counts else None
+        if not self._method.own_data:
+            return self._choose_comparison(group, now)
         awaited = self._list_awaited(next(iter(group.values())).term, len(group))
         # Counts of different parties would show the size of the one by which they differ.
         lacks_party = self._has_masks and self._count_absent({*group, *self._list_active()}) > 0
@@ -261,6 +264,24 @@ class Meetings:
         if lacks_party or (self._has_masks and awaited):
             return self._reply(self._take(group))
         return self._count(self._take(group))
+
+    def _choose_comparison(self, group: Group, now: float) -> Waiting[None] | None:
+        """Count with the workers that are still before their first step; a run that has gone on is not held up."""
+        if self._host.record.step:
+            return self._reply(self._take(group))
+        others = [each for each in self._list_active() if each not in self.waiting]
+        if self._waits(group, [each for each in others if self._present[each].received is None], now):
+            return None
+        return self._count(self._take(group))
+
+    def _choose_sum_at_end(self, waiting: Group, now: float) -> Waiting[None] | None:
+        """Add up the terms with the first name, once each worker has sent one or has left."""
+        name = min(each.term.name for each in waiting.values())
+        group = {worker: each for worker, each in sorted(waiting.items()) if each.term.name == name}
+        is_in_time = all(now < each.time + self._present[worker].hello.patience for worker, each in group.items())
+        if is_in_time and any(each not in self.waiting for each in self._list_active()):
+            return None
+        return self._add_at_end(self._take(group))
 
     def _choose_pause(self, now: float) -> Waiting[None] | None:
         group = self._select("pause")
@@ -476,6 +497,16 @@ class Meetings:
         if len(counts) < MOST_COUNTS and all(largest):
             counts[next(iter(group.values())).term.name] = (len(found.workers), *numbers.tolist())
         self._answer(group, {terms.NUMBERS: (numbers,)}, parties=len(found.workers))
+
+    def _add_at_end(self, group: Group) -> Waiting[None]:
+        sent = _select_like_oldest({worker: each for worker, each in group.items() if each.tensors})
+        if sent and not self._has_masks and sent[min(sent)].term.name.startswith(terms.ONE_AT_END):
+            sent = {min(sent): sent[min(sent)]}
+        found = yield from self._adder.add(sent)
+        if found is None:
+            self._answer(group, {})
+        else:
+            self._answer(group, {terms.NUMBERS: (found.numbers,)}, parties=len(found.workers))
 
     def _pause(self, group: Group) -> Waiting[None]:
         for worker, each in group.items():

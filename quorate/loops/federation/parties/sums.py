@@ -24,6 +24,8 @@ from quorate.programs.rounds.coding import read_message
 from quorate.programs.rounds.messages import MOST_PARTS, InvalidMessage, Noise, Packet, Term, Topic, Total
 
 _MOST_OBJECTIONS = 3
+_PIECES = 8  # of a model, so that its masked numbers fit into a packet
+_SHORTEST_PIECE = 1 << 14  # entries, for which a packet of any model has room
 _NOT_COUNTED = (
     "a party is missing, so the parties can't count their rows and batches; with masks, that needs all of them",
     "start the missing party, and then this one again",
@@ -132,8 +134,10 @@ class ServerSums:
             self._committee = total.committee
         return total
 
-    def count(self, name: str, numbers: Sequence[float], bids: Sequence[float] = ()) -> Sequence[float] | None:
-        """See `Sums`, and `Term` for the bids."""
+    def count(
+        self, name: str, numbers: Sequence[float], bids: Sequence[float] = (), is_needed: bool = True
+    ) -> Sequence[float] | None:
+        """See `Sums`, and `Term` for the bids; `is_needed`: a run that goes on must have the sum."""
         own = torch.tensor(numbers, dtype=torch.float64, device="cpu")
         like = own.new_empty(len(own) + len(bids))
 
@@ -149,9 +153,41 @@ class ServerSums:
             if any(found[1 + len(own) :]) or not bids:
                 self._counts[name] = tuple(found)
             return tuple(found)
-        if not is_over:
+        if is_needed and not is_over:
             raise RunError(*_NOT_COUNTED)
         return None
+
+    def average_at_end(self, tensors: Mapping[str, Tensor], is_preferred: bool) -> bool:
+        """Overwrite the first process's tensors with the results of their sums; return whether all have had one.
+
+        Args:
+            is_preferred: Whether this worker's values count also if there is a sum without them.
+        """
+
+        async def ask(worker: PartyWorker) -> bool:
+            length = max(_SHORTEST_PIECE, worker.method.layout.numel // _PIECES)
+            for name, tensor in sorted(tensors.items()):
+                flat = tensor.flatten().to("cpu", torch.float64, copy=True)
+                for number, piece in enumerate(flat.split(length)):
+                    if not await self._average_piece(worker, f"{name} {number:08x}", piece, is_preferred):
+                        return False
+                tensor.copy_((flat if tensor.is_floating_point() else flat.round_()).view(tensor.shape))
+            return True
+
+        return bool(self.run(ask))
+
+    async def _average_piece(self, worker: PartyWorker, name: str, piece: Tensor, is_preferred: bool) -> bool:
+        is_usable = bool(piece.abs().max() <= terms.LARGEST_NUMBER)
+        for attempt, is_sent in enumerate([is_usable and is_preferred, is_usable]):
+            answer = None
+            while answer is None or answer[0].repeats:
+                term = self.make_term(worker, "count", numbers=len(piece) * is_sent, name=f"{name} {attempt}")
+                answer = await self.ask(worker, term, self.pack(term, piece.clone()) if is_sent else {})
+            total, packet = answer
+            if total.parties:
+                torch.div(read_message(packet.tensors, terms.NUMBERS, (piece,))[0], total.parties, out=piece)
+                return True
+        return False
 
     def call_roll(self) -> bool:
         """Join the parties that share gradients, if that is due; return whether the roll is a new one."""

@@ -21,6 +21,8 @@ from quorate.programs.rounds.coding import read_message
 from quorate.programs.rounds.messages import MOST_PARTS, Packet, Term
 
 NUMBERS, VALUES, MASKED, HOLDERS = "numbers", "values", "masked", "holders"
+MEAN_AT_END, ONE_AT_END = "mean ", "one "
+"""Begin the names of counts after a run's end, which have any length, and are not recorded."""
 WORD_SPACING = 1 / 16
 """That of masked gradients, in their unit. It adds under 0.1 % to the variance of the mean."""
 LARGEST_NUMBER = 1e12
@@ -140,6 +142,11 @@ def decode_words(words: Tensor, term: Term) -> Tensor:
         return values
     coarse, fine = values.chunk(2)
     return coarse.add(fine, alpha=1 / _EXACT_BASE)
+
+
+def is_at_end(term: Term) -> bool:
+    """Return whether a term has tensors that the workers make equal after their run."""
+    return term.topic == "count" and term.name.startswith((MEAN_AT_END, ONE_AT_END))
 
 
 def describe_sum(term: Term) -> tuple[object, ...]:

@@ -33,7 +33,6 @@ from quorate.loops.federation.preparation.payer import Payer
 from quorate.loops.federation.trust_settings import EXAMPLES
 from quorate.loops.privacy.account import Account, choose_preparation_noise
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
-from quorate.loops.script_warnings import warn_in_script
 
 _CALLS: Counter[str] = Counter()  # that have ended, by invitation
 RESULTS: dict[str, list[Preparation]] = {}
@@ -164,9 +163,10 @@ def _follow_copy(
     digest = own.compute_digest()
     if not is_new and copy is not None and copy.preparation == found:
         if copy.digest != digest:
-            warn_in_script(
-                "this party's rows have changed since the run has prepared its columns, but the run keeps that result;"
-                " to prepare them again, start the server with another --out"
+            raise RunError(
+                "this party's rows have changed since the run has prepared its columns",
+                "to prepare them again, start the server with another --out; to go on with the run's columns, delete"
+                f" {path}",
             )
     elif path is not None:
         with suppress(OSError):

@@ -39,7 +39,7 @@ from quorate.programs.rounds.rule import Contribution, Round
 from quorate.programs.rounds.server import Server
 
 EXCLUDED = "is excluded from this run, since the auditor has not confirmed its update"
-_RARE_BITS = 16  # of the words of changes that have any number of steps
+_RARE_BITS = 32  # of the words of changes that have any number of steps, and any rare rows
 
 
 def find_role_problem(run: Setup, own: Setup, worker: int, name: str, hello: Hello) -> str | None:

@@ -14,9 +14,5 @@ def make_server(
     setup: Setup, observer: PartiesObserver, now: float, training: int, saved: tuple[Record, Tree] | None
 ) -> Server:
     """Return the server that a run's settings need; see `Server`."""
-    settings = setup.settings
-    if settings.privacy is not None:
-        return PrivateServer(setup, observer, now, training, saved)
-    if settings.may_share or settings.own_data or settings.secure_aggregation or settings.audits:
-        return PartiesServer(setup, observer, now, training, saved)
-    return Server(setup.make_method(), observer, now, training, saved)
+    kind = PartiesServer if setup.settings.privacy is None else PrivateServer
+    return kind(setup, observer, now, training, saved)

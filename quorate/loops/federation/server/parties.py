@@ -109,6 +109,9 @@ class PartiesServer(GuardedServer):
         super().leave(worker)
         if was_present:
             self._parties.leave(worker, self._now)
+        # Workers that have stopped since their data differ are compared anew when they return.
+        if self.has_model and not (self._method.own_data or self.record.step or self._present):
+            self.record.counts = {}
 
     def receive(self, worker: int, arrival: Arrival) -> None:
         """Take a term, or any other packet."""

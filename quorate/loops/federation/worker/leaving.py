@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from quorate.core.errors import QuorateError
-from quorate.loops.federation.early_end import describe_departure
+from quorate.core.errors import QuorateError, RunError
+from quorate.loops.federation.early_end import describe_departure, name_remedy
 from quorate.loops.federation.parties.validator import Validator
+from quorate.loops.federation.trust_settings import FEWEST_SUMMED, OR_UNMASKED
 from quorate.loops.federation.worker.common_model import ServerModel
 from quorate.loops.federation.worker.connection import Connection
-from quorate.loops.federation.worker.longer_loop import LongerLoop, describe_idle_steps
 from quorate.loops.federation.worker.preemption import STATUS, Preempted
 from quorate.loops.federation.worker.rates import RunRates
 from quorate.loops.federation.worker.script_end import RunEnded, ScriptEnd, describe_interruption, find_script_line
 from quorate.loops.script.sharding import reshard
 from quorate.loops.step.watched import WatchedScript
 from quorate.programs.rounds.messages import Ending
+from quorate.programs.rounds.worker import is_near_end
+
+_LONGER = 0.06  # of a run's steps, just beyond those by which `is_near_end` lets a loop be longer
 
 
 class Leaving:
@@ -34,10 +37,9 @@ class Leaving:
         self.is_in_step = False
         self.is_replayable = False
         """Whether the function of `audited` runs, which may go on after its update."""
-        self.longer_loop = LongerLoop()
-        self.passes = 0.0
-        """The result of `LongerLoop.count_passes` at the loop's end."""
-        self._loop_steps: int | None = None  # of a loop that is longer than the run, once that has ended
+        self.loops_differ: bool | None = None
+        """Whether the workers' loops have different lengths; None if that is unknown."""
+        self._made_in_run: int | None = None  # the steps of a loop that goes on after the run's end, until then
         self._is_closing = False
 
     def check_step(self, is_ahead: bool) -> None:
@@ -50,24 +52,18 @@ class Leaving:
             return
         if is_ahead and self.interrupts and self._rates.schedules.own.is_exhausted():
             self.send_last_steps()
-        if run.is_over and self._loop_steps is None:
-            self._compare_loops()
+        if run.is_over and self._made_in_run is None:
+            self._made_in_run = run.made
         if run.is_over or run.has_left:
             self._rates.schedules.own.hold()
             if self.interrupts and not self._may_go_on():
                 raise self._interrupt(find_script_line())
 
-    def _compare_loops(self) -> None:
-        """Warn if the script has passes left that the worker whose loop has ended the run has made."""
-        run = self._run
-        steps = self.longer_loop.compare(run.state.passes, run.step)
-        self._loop_steps = run.team.follow_numbers([steps])[0]
-        if self._loop_steps:
-            run.warn(describe_idle_steps(run.step, self._loop_steps))
-
     def _may_go_on(self) -> bool:
         run = self._run
-        total = self._loop_steps or run.step
+        total = run.step
+        if run.settings.steps is None:  # only further steps show whether this loop is longer than the run
+            total += max(run.state.pace.cycle, round(_LONGER * run.step))
         return run.is_over and self.script_end.allow_step(run.made, self._rates.schedules.loaded_steps, total)
 
     def _interrupt(self, line: str) -> RunEnded:
@@ -125,7 +121,6 @@ class Leaving:
             self._common.check_last_weights()
         clock = self._script.clock.time if self._script.clock.is_used else 0
         has_notice = run.preemption.seconds is not None and clock != run.settings.steps
-        self.passes = self.longer_loop.count_passes(run.made) if not has_notice else 0.0
         if run.worker is not None and has_notice and not run.is_over:
             run.call(run.departure.hand_in())
         elif run.worker is not None:
@@ -137,17 +132,22 @@ class Leaving:
             run.warn(describe_departure(run.settings, run.step, clock))
 
     def _choose_ending(self, clock: int) -> Ending:
-        """Return what the end of a party's loop means for the others."""
+        """Return what the end of this loop means for the others."""
         run = self._run
-        if not run.settings.own_data or run.is_over:
-            return "usual"
-        # With a clock, all parties have the same loop, so one that ends has been told so by a validation.
         steps = run.settings.steps
+        if run.is_over:
+            return "usual"
+        if not run.settings.own_data:
+            # With averaged gradients, no worker skips steps, so all loops of one length end together anyway.
+            may_differ = self.loops_differ is None and run.settings.always_shares and steps is None
+            if self._script.clock.is_used or not (self.loops_differ or may_differ):
+                return "usual"
+        # With a clock, all parties have the same loop, so one that ends has been told so by a validation.
         is_common_end = steps is None or clock >= steps or self._validator.has_just_pooled
         knows_less = self._script.clock.is_behind or self._validator.lacks_result
         if self._script.clock.is_used and is_common_end and not knows_less:
             return "run"
-        run.log(f"step {run.step}: this party's loop has ended; it waits for the others', and gets their last model")
+        run.log(f"step {run.step}: this worker's loop has ended; it waits for the others', and gets their last model")
         return "own"
 
     def finish(self) -> None:
@@ -155,6 +155,7 @@ class Leaving:
         run = self._run
         if not run.has_left:
             self.send_last_steps()
+        self._require_whole_loop()
         # Lookahead writes after the step that ends the run.
         if any(len(each) > 1 for each in self._script.layers):
             self._common.load()
@@ -162,8 +163,35 @@ class Leaving:
             run.warn(self.script_end.describe_cut_passes(run.made))
         if run.is_over and not self._script.was_interrupted:
             self._script.uses.finish(all_save=False, steps=self._script.clock.time)
-        if run.parts.compute_frozen_checksum() != run.parts.setup.frozen:
-            run.warn("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
+
+    def _require_whole_loop(self) -> None:
+        """Raise if the run has ended long before the script's training, whose model must not pass for the result."""
+        run = self._run
+        settings = run.settings
+        if not run.is_over or run.step == run.first_step or self._script.clock.is_used:
+            return
+        pace = run.state.pace
+        # After the run has gone back to an earlier model, any loop has more steps than it.
+        is_comparable = self._made_in_run is not None and (
+            settings.own_data or is_near_end(run.step, self._made_in_run, pace)
+        )
+        has_steps_left = is_comparable and not is_near_end(run.step, run.made, pace)
+        if settings.steps is None:
+            if self.loops_differ is False:  # another worker has stopped early on purpose
+                return
+            has_steps_left |= settings.own_data and self._script.was_interrupted
+        elif is_near_end(run.step, settings.steps, pace) or not settings.secure_aggregation:
+            return
+        else:
+            has_steps_left |= self._script.was_interrupted or bool(self.loops_differ)
+        if not has_steps_left:
+            return
+        problem = f"the run has ended at step {run.step}, long before the training was done"
+        remedy = name_remedy(settings.own_data, has_clock=False)
+        if settings.secure_aggregation:
+            cause = f"a masked sum needs {FEWEST_SUMMED} workers with steps left"
+            raise RunError(f"{problem}, since {cause}", remedy + OR_UNMASKED)
+        raise RunError(f"{problem}, since another worker's loop is shorter", remedy)
 
     def has_ended_loop(self, kind: type[BaseException] | None) -> bool:
         """Return whether the run's end has caused an exception, after which the script goes on."""

@@ -18,7 +18,7 @@ from quorate.loops.federation.member.invitation import Invitation
 from quorate.loops.federation.parties.sums import CodedSums, Run, ServerSums
 from quorate.loops.federation.parties.terms import describe_terms, wants_exact
 from quorate.loops.federation.parties.validator import Validator
-from quorate.loops.federation.trust_settings import FEWEST_SUMMED, OR_UNMASKED, UNMASKED
+from quorate.loops.federation.trust_settings import FEWEST_SUMMED, UNMASKED
 from quorate.loops.federation.worker.connection import Connection
 from quorate.loops.node.random_streams import seed_streams
 from quorate.loops.parties.party import DIVIDING, NO_GAIN, OwnData, Party
@@ -28,7 +28,6 @@ from quorate.loops.step.gradients_view import GradientsView
 from quorate.loops.step.watched import WatchedScript
 from quorate.privacy.differential.accounting import Release
 from quorate.programs.rounds.messages import Standing
-from quorate.programs.rounds.worker import is_near_end
 from quorate.programs.scaling.constants import LARGEST_BOOST
 
 _BEHIND = 8  # steps of the run, from which on a party counts as a latecomer
@@ -148,24 +147,8 @@ class FederatedParty(ServerSums):
         self.gradients.reads[number].unmark()
 
     def finish(self) -> None:
-        """Note that the loop has ended without an error, unless masks that nobody has asked for have cut it short."""
-        run = self._connection
-        if self.has_masks and self._has_default_masks and self._has_steps_left():
-            raise RunError(
-                f"the run has ended at step {run.step}, long before this party's loop, since a masked sum needs"
-                f" {FEWEST_SUMMED} parties with steps left",
-                "give all loops the same length, as `quorate.split_work(loader)` does without Opacus" + OR_UNMASKED,
-            )
+        """Note that the loop has ended without an error."""
         self.has_finished = True
-
-    def _has_steps_left(self) -> bool:
-        """Return whether a run in which this party has trained has ended far too early for a loop of its own length."""
-        run = self._connection
-        if not run.is_over or run.step == run.first_step or self._script.clock.is_used:
-            return False
-        if run.settings.steps is not None and is_near_end(run.step, run.settings.steps, run.state.pace):
-            return False
-        return self._script.was_interrupted or not is_near_end(run.step, run.made, run.state.pace)
 
     def describe_standing(self) -> Standing | None:
         """Return that field of an update; None without `privacy`."""

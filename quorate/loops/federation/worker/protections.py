@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import print_event
 from quorate.loops.federation.audits.packer import AuditedPacker
 from quorate.loops.federation.audits.periods import OPENING, Trainee
@@ -22,7 +22,7 @@ from quorate.loops.federation.member.invitation import Invitation
 from quorate.loops.federation.member.ledgers import OwnLedger
 from quorate.loops.federation.member.model_parts import ModelParts
 from quorate.loops.federation.questions import Tensors
-from quorate.loops.federation.trust_settings import describe_protections
+from quorate.loops.federation.trust_settings import OR_UNMASKED, describe_protections
 from quorate.loops.federation.worker import opacus
 from quorate.loops.federation.worker.opacus_ledger import OpacusLedger, find_accountant
 from quorate.loops.federation.worker.paid_model import PAID_MODEL, PaidModel
@@ -114,6 +114,7 @@ class Protections:
         """What the parties have counted together, which a new server gets back."""
         self._has_stepped = False
         self._allowed_steps = 0
+        self._masking: MaskingPacker | None = None
         self._audited: AuditedPacker | None = None
         self._lock = threading.Lock()
 
@@ -205,11 +206,21 @@ class Protections:
         """Return the packer of all updates; see `MaskingPacker`."""
         packer = Packer()
         if self._settings.secure_aggregation:
-            packer = MaskingPacker(self._get_holder(worker), self.has_own_weights, self._warn, get_factor)
+            self._masking = MaskingPacker(self._get_holder(worker), self.has_own_weights, self._warn, get_factor)
+            packer = self._masking
         if self._trainee is not None:
             self._audited = AuditedPacker(packer, self._trainee, worker, self._signer, self._settings)
             return self._audited
         return packer
+
+    def require_whole_last_change(self) -> None:
+        """Raise if the final model has only a part of this worker's last steps."""
+        if self._masking is not None and self._masking.has_cut_last_change:
+            raise RunError(
+                "this worker's last change is far larger than the earlier ones, and does not fit into its masked words,"
+                " so the final model has only a part of it",
+                'pass codec="identity", whose words have more room' + OR_UNMASKED,
+            )
 
     def withhold(self, fields: dict[str, Any]) -> dict[str, Any]:
         """Return the fields of an update without those that depend on the data."""

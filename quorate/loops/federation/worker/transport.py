@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,7 @@ from quorate.loops.federation.setup import Settings, to_worker
 from quorate.loops.federation.worker import draws
 from quorate.loops.federation.worker.common_model import ServerModel
 from quorate.loops.federation.worker.connection import Connection
+from quorate.loops.federation.worker.data_comparison import compare_loaders
 from quorate.loops.federation.worker.gpu import WorkerGpu
 from quorate.loops.federation.worker.leaving import Leaving
 from quorate.loops.federation.worker.notices import FIRST_STEPS, Notices
@@ -31,6 +33,7 @@ from quorate.loops.federation.worker.rates import RunRates
 from quorate.loops.federation.worker.schedules import Schedules
 from quorate.loops.federation.worker.script_end import ScriptEnd
 from quorate.loops.federation.worker.undone_merges import UndoneMerges
+from quorate.loops.federation.worker.untrained_state import UntrainedState
 from quorate.loops.node.team import Team
 from quorate.loops.parties.party import ALIKE, NOT_DIVIDING, SHARDED, OwnData
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
@@ -49,6 +52,13 @@ _SHARDED = (
     "the workers of a federation can't average the gradients of a model that FSDP2 shards",
     'use "auto" with an optimizer that updates the weights in place, or leave out `federation`',
 )
+_SECOND_WITH = (
+    "the server's run has ended with an earlier `with quorate.distributed(...)` of this script, so this one would train"
+    " nothing",
+    "use one `with` for all epochs; for another training, start the server with another --out",
+)
+_FINISHED: ContextVar[int] = ContextVar("finished training", default=0)
+"""The random number of the last training that this script has seen to its end."""
 
 
 class ServerTransport:
@@ -74,8 +84,7 @@ class ServerTransport:
         self._script = script
         self._objects = objects
         self._timeout = timeout
-        self._invitation = invitation
-        self._run_name = run
+        self._read_invitation = lambda: read_invitation(invitation)._replace(run=run)
         self._undone = UndoneMerges(script, settings)
         settings = self._undone.settings
         if team.is_sharded and (own is not None or settings.always_shares):
@@ -102,6 +111,15 @@ class ServerTransport:
         self._rates = RunRates(script, self.processes, self.party)
         self._notices = Notices(script, self.processes)
         self.leaving = Leaving(script, self.processes, self.common, self._rates, self._party.validator)
+        # An epsilon does not cover what these send, and a worker that lies could spoil it for all.
+        has_noise = self._protections.has_noise or privacy is not None
+        may_pool = not (has_noise or settings.describe_obstacle_to_sharing())
+        self._has_loader_to_compare = may_pool and own is None
+        self._untrained = None
+        if may_pool and not team.is_sharded:
+            self._untrained = UntrainedState(script, self.processes, self._party)
+        if self._protections.has_noise and settings.steps is None:  # each has its own data, and has planned its steps
+            self.leaving.loops_differ = True
         self._draws = ExitStack()
         self._record: PartyRecord | None = None
         self._first_batch_checksum = 0
@@ -129,24 +147,33 @@ class ServerTransport:
         run = self.processes
         self._party.gradients = gradients
         self._join(stack)
+        if run.is_over and run.team.gather(self._get_training() == _FINISHED.get())[0]:
+            raise QuorateError(*_SECOND_WITH)
+        if self._untrained is not None:
+            self._untrained.begin()
         self._notices.print_choice()
         self._party.start(stack)
         if self._record is not None:
             stack.enter_context(self._record.keep())
         if self.party.own is not None and not self.may_average and not run.is_over:
-            self.party.warn_of_program(run.settings.program, self._script.model, steps_locally=True)
+            self.party.check_program(run.settings.program, self._script.model, steps_locally=True)
         self._follow_pace()
         if run.is_over:
             run.warn(
                 "the server's run has ended already, so this worker trains nothing, and gets its last model; for a new"
-                " run, start the server with another --out, and use one `with` for all epochs"
+                " run, start the server with another --out"
             )
+
+    def _get_training(self) -> int:
+        """Return the random number of the run; only the first process knows it."""
+        worker = self.processes.worker
+        return 0 if worker is None else worker.averager.training
 
     def _join(self, stack: ExitStack) -> None:
         run = self.processes
         team = run.team
         optimizers = self._script.optimizers
-        invitation = read_invitation(self._invitation)._replace(run=self._run_name)
+        invitation = self._read_invitation()
         run.preemption.watch(stack)
         identity = invitation.identity
         if len(set(team.gather(identity.name))) > 1:
@@ -206,7 +233,6 @@ class ServerTransport:
         fields = {
             "first_batch": self._first_batch_checksum,
             "samples": self.samples if self.party.own is None else self.party.own.rows,
-            "passes": self.leaving.passes,
             "follows_validation": self.processes.has_left and self._party.validator.has_just_pooled,
             "entry_seconds": self._gpu.entry_seconds,
             "lacks_room": self.may_average and self.party.own is None and not self._has_room_for_sharing(),
@@ -265,8 +291,18 @@ class ServerTransport:
         self._may_ask_to_divide = not (lacks_room or self._party.ask_to_divide())
         self._follow_pace()
 
+    def _compare_loaders(self) -> None:
+        """Compare the workers' data before the first update, when the script has shown its loader."""
+        self._has_loader_to_compare = False
+        for number in range(len(self._script.optimizers)):  # see `_ask_to_divide`
+            self._script.check_writes(number)
+        self.leaving.loops_differ = compare_loaders(self._script, self.processes, self._party)
+        self._follow_pace()
+
     def exchange(self, optimizer: int, is_scaled: bool) -> None:
         """Replace the gradients by the parties' mean, if that is the pace."""
+        if self._has_loader_to_compare and not self.is_over:
+            self._compare_loaders()
         if self._may_ask_to_divide and not optimizer and not self.processes.is_sharing:
             self._ask_to_divide()
         if not self.processes.is_sharing:
@@ -308,6 +344,8 @@ class ServerTransport:
         leaving.is_in_step = False
         leaving.script_end.count_step()
         self._party.end_step()
+        if self._untrained is not None:
+            self._untrained.end_step()
         if run.is_over:
             self._follow_pace()
             return
@@ -343,10 +381,6 @@ class ServerTransport:
         self._notices.warn_of_repeated_samples(
             clock.is_used or clock.was_read or self._rates.schedules.loaded_steps > 0
         )
-        if self.processes.settings.steps is None and not (
-            self.party.own or clock.is_used or self._protections.has_noise
-        ):
-            self.leaving.longer_loop.find_loader()
         if not self._protections.hides_data and script.describe_data():
             script.tell_of_repeated_data("if the other workers read the same data")
         # Shared gradients are the same at all parties, whatever their batches are.
@@ -364,7 +398,7 @@ class ServerTransport:
                 "give `samples=`, with which each party keeps its own steps; or iterate over the loader of"
                 " `make_private` itself",
             )
-        if self.party.own is None:
+        if self.party.own is None and self._script.loader is None:
             self.party.log(
                 "`split_work` assumes that all workers have the same data; give `samples=` if each has its own"
             )
@@ -394,6 +428,14 @@ class ServerTransport:
 
     def finish(self) -> None:
         """Send the last steps, and say what the script has missed."""
+        run = self.processes
         self.leaving.finish()
+        if self._untrained is not None and run.is_over and not run.is_preempted:
+            self._untrained.unify()
+        elif run.parts.compute_frozen_checksum() != run.parts.setup.frozen:
+            run.warn("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
+        if run.is_over:
+            _FINISHED.set(self._get_training())
         self._party.finish()
+        self._protections.require_whole_last_change()
         self._draws.close()

@@ -90,7 +90,7 @@ def test_an_upload_has_the_weighted_change_under_its_fragments_terms(ratio):
 # The largest limit of 5 stands for a weighted peak of 2, and so for a change of 1.
 @pytest.mark.parametrize(("weight", "is_guess", "largest"), [(0.5, False, 10), (-3.0, False, 30), (0.5, True, 1000)])
 def test_a_change_far_beyond_the_usual_ones_and_the_weights_is_a_fault(weight, is_guess, largest):
-    worker = Worker(make_terms([0, 9, 4], is_guess=is_guess), common=(0.1, weight, 0))
+    worker = Worker(make_terms([0, 9, 4], is_guess=is_guess), common=(0.1, weight, 0), outlier_ratio=10)
     with pytest.raises(Diverged):
         worker.send([1.01 * largest, 0, 0], samples=64)
     assert worker.send([0.99 * largest, 0, 0], samples=64)
@@ -144,11 +144,11 @@ def test_a_single_word_or_peak_in_a_bucket_counts():
     assert worker.send([0] * 512 + [0.1])
 
 
-@pytest.mark.parametrize(("typical", "has_ended", "count"), [(3.9, True, 0), (4.1, True, 1), (4.1, False, 0)])
-def test_a_last_change_of_over_twice_its_limit_gets_a_warning(typical, has_ended, count):
+@pytest.mark.parametrize(("typical", "has_ended", "is_cut"), [(3.9, True, 0), (4.1, True, 1), (4.1, False, 0)])
+def test_a_last_change_of_over_twice_its_limit_is_noted(typical, has_ended, is_cut):
     worker = Worker(make_terms([4, 4, 4]))
     worker.send([7, typical, 0], has_ended=has_ended)
-    assert len(worker.warnings) == count
+    assert worker.packer.has_cut_last_change == is_cut
 
 
 def test_new_terms_for_a_last_change_in_transit_get_a_warning():

@@ -183,7 +183,8 @@ def test_all_parties_end_with_one_model_and_right_metrics(seed, monkeypatch, tmp
     history = History(world, seed)
     server = CuriousServer(monkeypatch) if history.settings["secure_aggregation"] else None
     weights = [each for each in world.run(until=600) if each is not None]
-    assert all(re.search("reloaded|holds an|can't count their rows", each) for each in history.errors), history.errors
+    expected = "reloaded|holds an|can't count their rows|long before the training|only a part of it"
+    assert all(re.search(expected, each) for each in history.errors), history.errors
     assert all(each.isfinite().all() and each.equal(world.stored[1]["model"][PARAMETERS]) for each in weights)
     history.validating.check_numbers()
     history.validating.check_files()

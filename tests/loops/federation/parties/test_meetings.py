@@ -37,6 +37,7 @@ def pull(machine, federation, steps=30, before_step=lambda step: None, **setting
             machine.sleep(SECONDS)
             before_step(step)
             model[0].grad = model[0].detach() - target + 0.3 * torch.randn(ENTRIES, generator=noise)
+            quorate.set_denominator(1, samples=1)
             optimizer.step()
             weights.append(model[0].detach().clone())
             times.append(machine.now())

@@ -106,7 +106,7 @@ def test_a_validation_without_a_party_that_is_gone(world, monkeypatch, masks):
     start(world, validate, count=4, masks=masks, timeout=60)
     results, text = read_warnings(world)
     validating.check_numbers()
-    assert math.isnan(results[0][1]["loss"]) == masks
+    assert math.isnan(results[0][1]["loss"])
     assert ("a validation needs all parties" if masks else "only 3 of the 4 parties") in text
     if masks:
         server.check(world, validating.list_secrets())

@@ -102,7 +102,7 @@ def test_by_default_the_server_gets_no_size_and_no_metric(world):
     headers = [packet.header for _, packet in world.heard]
     assert all(packet.tensors.keys() <= {"masked"} for _, packet in world.heard if isinstance(packet.header, Term))
     updates = [each for each in headers if isinstance(each, Update) and each.schedule]
-    assert not any(each.samples or each.schedule.numbers or each.passes for each in updates)
+    assert not any(each.samples or each.schedule.numbers for each in updates)
     assert not any(each.first_batch or each.scale or each.cursor for each in updates)
     assert {len(each.report.values) for each in updates if each.report} == {0}
     assert len({(each.step, each.schedule.rates) for each in updates}) == len({each.step for each in updates})
@@ -174,9 +174,10 @@ def test_a_short_loop_without_split_work_does_not_end_the_others(world):
 @pytest.mark.integration
 def test_a_masked_run_that_finished_parties_leave_without_a_quorum_ends_with_its_model(world):
     machines = start(world, split=False, secure_aggregation=True)
-    runs = world.run()
-    assert world.stored[0].step == runs[2].total
-    assert all(each.weight[0].equal(world.stored[1]["model"][PARAMETERS]) for each in runs)
+    *_, shortest = world.run(raises=False)
+    assert world.stored[0].step == shortest.total
+    assert shortest.weight[0].equal(world.stored[1]["model"][PARAMETERS])
+    assert all("long before the training was done" in str(each.error) for each in machines[:2])
     assert any("the loops of 1 of its 3 workers have ended" in each for each in machines[0].lines)
 
 
@@ -222,7 +223,8 @@ def test_a_restarted_party_gets_the_same_results_of_all_validations_as_the_other
     world.at(4.0, machines[0].kill)
     world.start(train, 0, at=returns, rows=sizes[0], workers=4, **settings)
     first, *_, restarted = world.run()
-    assert [each for each, _ in restarted.results] == pytest.approx([each for each, _ in first.results], rel=1e-12)
+    expected = pytest.approx([each for each, _ in first.results], rel=1e-12, nan_ok=True)  # NaN: a party was missing
+    assert [each for each, _ in restarted.results] == expected
     assert len(world.validations) == 14
     assert world.validations[-1][0].parties == 4
 
@@ -267,8 +269,9 @@ def test_a_new_server_and_a_later_newcomer_learn_the_sizes_from_the_parties(worl
 def test_a_party_whose_weights_break_does_not_harm_the_others(world, masks, value):
     sizes = (160, 96, 32, 64)
     spoil = lambda run: run.made == 20 and run.model.weight.data.fill_(value)  # noqa: E731
+    settings = {"workers": 4, "secure_aggregation": masks, "outlier_ratio": 10}
     for party, rows in enumerate(sizes):
-        world.start(train, party, rows=rows, workers=4, secure_aggregation=masks, before_step=None if party else spoil)
+        world.start(train, party, rows=rows, before_step=None if party else spoil, **settings)
     assert solve(sizes)(world.run()[0].weight) < 1.05
     assert world.list_faults() == [0]
 

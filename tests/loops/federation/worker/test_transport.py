@@ -194,7 +194,6 @@ def test_an_update_describes_the_script(make_process):
     assert second == {
         "first_batch": first["first_batch"],
         "samples": 24,
-        "passes": 0.0,
         "follows_validation": False,
         "standing": None,
         "ledger": None,
@@ -332,6 +331,7 @@ def test_a_replacement_that_begins_its_data_anew_is_warned(make_process, heap, e
         loader = DataLoader(range(9), shuffle=True)
         heap += [loader, iter(loader)]
         next(heap[-1])
+        process.transport._has_loader_to_compare = False
     with warns("joins at step 9, but begins its data anew", when=excuse is None):
         process.step()
 
