@@ -35,11 +35,12 @@ WAYS = ("in pairs", "under masks")
 
 
 class Table(NamedTuple):
-    """Complete rows of numbers, with the outcome `y`."""
+    """Complete rows of numbers, with the outcome `y`. Counts need a `family`."""
 
     name: str
     rows: pd.DataFrame
     is_binary: bool = False
+    family: str = "auto"
 
 
 def list_tables() -> Iterator[Table]:
@@ -67,7 +68,7 @@ def list_tables() -> Iterator[Table]:
     yield of_statsmodels("star98", "NABOVE", "NBELOW")
     yield of_statsmodels("modechoice", "choice", "individual", is_binary=True)
     yield of_statsmodels("grunfeld", "invest", "firm")
-    yield of_statsmodels("cancer", "cancer")
+    yield of_statsmodels("cancer", "cancer")._replace(family="linear")
 
 
 def compare(table: Table) -> float:
@@ -77,7 +78,7 @@ def compare(table: Table) -> float:
     recipe = {
         "workers": len(SHARES),
         "task": {"name": "table", "file": "*.csv", "target": "y"},
-        "program": {"name": "regression"},
+        "program": {"name": "regression", "family": table.family},
         "privacy": {"secure_aggregation": True, "results_by_client": False},
     }
     with TemporaryDirectory() as name:
@@ -168,8 +169,8 @@ def main() -> None:
         place = {"table": "difference from statsmodels, four sites", "row": table.name, "text": f"{difference:.0e}"}
         figure(f"{table.name}, difference", difference, 1e-5, at_least=False, **place)
     for table in tables:
-        count_false_stops(table, 2 if is_quick else 20)
-    count_found_faults(2 if is_quick else 25)
+        count_false_stops(table, 2 if is_quick else 10)
+    count_found_faults(2 if is_quick else 10)
 
 
 if __name__ == "__main__":

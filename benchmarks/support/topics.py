@@ -245,6 +245,7 @@ TOPICS = (
                 omit=("commands typed*", "rounds of*"),
             ),
             Section("regressions", "Do regressions equal statsmodels?", omit=("rounds",)),
+            Section("public_tables", "Do the checks of the data stop faulty studies, and let clean ones run?"),
             Section(
                 "intervals",
                 "Do the 95 % intervals of validation metrics hold?",

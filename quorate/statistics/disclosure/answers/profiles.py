@@ -180,7 +180,7 @@ class Profiler:
             if not self.is_common(people[cells != rows.argmax()]):
                 return 0.0
             ranks.append((np.cumsum(rows) - rows / 2)[cells])
-        score = np.corrcoef(*ranks)[0, 1] * math.sqrt(len(people) - 1)
+        score = np.corrcoef(ranks[0], ranks[1])[0, 1] * math.sqrt(len(people) - 1)
         return float(np.sign(score)) if abs(score) > _CLEAR else 0.0
 
 
