@@ -14,7 +14,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.core.log import print_event
 from quorate.core.prng import Rand
-from quorate.loops.federation.member.invitation import read_invitation
+from quorate.loops.federation.member.invitation import Invitation, read_invitation
 from quorate.loops.federation.member.model_parts import ModelParts
 from quorate.loops.federation.parties.worker import PartyWorker
 from quorate.loops.federation.setup import Settings, to_worker
@@ -84,7 +84,7 @@ class ServerTransport:
         self._script = script
         self._objects = objects
         self._timeout = timeout
-        self._read_invitation = lambda: read_invitation(invitation)._replace(run=run)
+        self._read_invitation: Callable[[], Invitation] = lambda: read_invitation(invitation)._replace(run=run)
         self._undone = UndoneMerges(script, settings)
         settings = self._undone.settings
         if team.is_sharded and (own is not None or settings.always_shares):
