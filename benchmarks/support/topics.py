@@ -246,6 +246,7 @@ TOPICS = (
             ),
             Section("regressions", "Do regressions equal statsmodels?", omit=("rounds",)),
             Section("public_tables", "Do the checks of the data stop faulty studies, and let clean ones run?"),
+            Section("regression_intervals", "Do a regression's intervals hold if the data are not a textbook's?"),
             Section(
                 "intervals",
                 "Do the 95 % intervals of validation metrics hold?",

@@ -12,7 +12,7 @@ from quorate.statistics.inputs.recoding import Recoding
 from quorate.statistics.regression.few_groups import JackknifeSums
 from quorate.statistics.regression.summary import summarize_fit
 from tests.disclosure.poisson_site import LIMITS
-from tests.statistics.regression.studies import FAMILIES, assert_equal_fits, column, fit_sites, simulate
+from tests.statistics.regression.studies import FAMILIES, TRUTH, assert_equal_fits, column, fit_sites, simulate
 
 pytestmark = pytest.mark.integration
 GROUPS = 12
@@ -69,6 +69,14 @@ def test_few_groups_in_cox_regression_get_one_newton_step_without_each():
     steps = np.array([np.linalg.solve(each.hessian(estimates), each.score(estimates)) for each in models])
     errors = np.sqrt((1 - 1 / GROUPS) * (steps**2).sum(axis=0))
     assert_students_intervals(table.regress(from_time_zero=True), errors, GROUPS - 1)
+
+
+def test_intervals_hold_with_twelve_groups():
+    hits = []
+    for seed in range(100):
+        found = simulate("linear", rows=20 * GROUPS, seed=seed, repeats=20).regress()
+        hits += [each.lower < TRUTH[each.term] < each.upper for each in found.coefficients[1:]]
+    assert 0.92 <= np.mean(hits) <= 0.98
 
 
 def test_a_term_that_one_group_determines_gets_no_interval():
