@@ -387,7 +387,10 @@ class OptimizerLoop:
         record.is_scaled = is_scaled
         self.events.before_exchange()
         has_slices = self._gradients.sharing.has_slices
-        if self.traits.equal_replicas or (has_slices and self.traits.chooses_strategy and not self._steps_locally):
+        if has_slices and (self.traits.equal_replicas or (self.traits.chooses_strategy and not self._steps_locally)):
+            with self.node.wait_outside_program():
+                self._gradients.weigh(self._number, self.everyone, self.training.weights)
+        elif self.traits.equal_replicas:
             self._gradients.weigh(self._number, self.everyone, self.training.weights)
         elif has_slices:
             self._gradients.sharing.weigh_alone(self._number)

@@ -75,13 +75,22 @@ class LoopNode:
         """Wrap a node so that a program's gradients and updates are computed by the user's training loop."""
         self._process, self._node, self._training, self.state = process, node, training, state
         self._in_transit: list[Work[Any]] = []
+        self._waited = 0.0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._node, name)
 
     def now(self) -> float:
         """Return the host's time; a GPU may still have work of the loop in its queue."""
-        return self._process.now()
+        return self._process.now() - self._waited
+
+    @contextmanager
+    def wait_outside_program(self) -> Iterator[None]:
+        """Stop `now` during a wait for slower processes, which the program would take for this one's work."""
+        began = self.now()
+        with self._training.time_program():
+            yield
+        self._waited += self.now() - began
 
     def among(self, ranks: Sequence[int]) -> Any:
         """Return a node for a subgroup of ranks that also leaves gradients and updates to the user's loop."""
