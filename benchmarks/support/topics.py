@@ -245,7 +245,7 @@ TOPICS = (
                 omit=("commands typed*", "rounds of*"),
             ),
             Section("regressions", "Do regressions equal statsmodels?", omit=("rounds",)),
-            Section("public_tables", "Do the checks of the data stop faulty studies, and let clean ones run?"),
+            Section("data_checks", "Do the checks of the data stop faulty studies, and let clean ones run?"),
             Section("regression_intervals", "Do a regression's intervals hold if the data are not a textbook's?"),
             Section(
                 "intervals",

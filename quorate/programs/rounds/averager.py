@@ -536,7 +536,7 @@ class ServerAverager:
         if self._recent_faults > _MOST_RELOADS:
             raise RunError(
                 f"step {self.state.step}: {why}, although it has reloaded the run's model {_MOST_RELOADS} times",
-                f"replace this machine; if all workers fail alike, {NOT_FINITE}, or give `outlier_ratio=None`",
+                f"replace this machine; if all workers fail alike, {NOT_FINITE}, or leave out any `outlier_ratio`",
             )
         self._link.log(Problem(f"step {self.state.step}: {why}; it reloads the run's model, and resets its optimizer"))
         self.reload()

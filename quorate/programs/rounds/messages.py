@@ -344,7 +344,6 @@ class Update(_Header):
         has_fixed_length: Whether that trial has shown them to be equally long for all gradients.
         warms_up: Whether it has shown some to grow by themselves.
         processes: Those of its processes whose own steps it averages, as it does with a clock.
-        passes: If its loop ends a run of unknown length, its steps over the length of its loader; otherwise 0.
         follows_validation: Whether its script has left the loop without a step since a pooled validation.
         micro_batches: Those of its step.
         lacks_room: Whether shared gradients would not fit into its free memory.
@@ -381,7 +380,6 @@ class Update(_Header):
     processes: Annotated[int, Field(ge=1, le=MOST_CALLS)] = 1
     ending: Ending = "usual"
     follows_validation: bool = False
-    passes: Annotated[float, Field(ge=0, le=1e9)] = 0.0
     micro_batches: Annotated[int, Field(ge=1, lt=1 << 31)] = 1
     lacks_room: bool = False
     standing: Standing | None = None
@@ -425,7 +423,6 @@ class State(_Header):
         faults: How often this worker has had to reload the model; it does so if this is more than it has.
         lag: For a follower, the steps between two results, each of which it answers with all fragments; otherwise 0.
         cursor: Where this worker is to continue in the data, until its updates show that it does.
-        passes: Those of the update that has ended the run.
         sums: With `privacy`, the noisy sums that the model has had.
     """
 
@@ -441,7 +438,6 @@ class State(_Header):
     schedule: Schedule | None = None
     lag: Count = 0
     cursor: Cursor | None = None
-    passes: Annotated[float, Field(ge=0, le=1e9)] = 0.0
     sums: Count = 0
 
 

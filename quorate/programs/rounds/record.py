@@ -28,7 +28,7 @@ class Record(BaseModel):
         workers: The numbers of those that were connected at the end of the last round.
         suspects: Those that have evaded an audit, and `excluded` those that have failed one.
         warms_up: Whether newcomers shorten their first steps; a run of an earlier release keeps its results.
-        passes: See `State`.
+        passes: Not used; the records of 0.9 have it.
         sums: See `State`.
         early_end: If the run is over long before its length, how far it has come, and the remedy.
     """

@@ -414,7 +414,6 @@ class Server:
             is_last=record.is_over,
             crc=self._compute_crc() if record.is_over else 0,
             schedule=record.scripts.schedule,
-            passes=record.passes if record.is_over else 0.0,
             sums=record.sums,
         )
 
@@ -452,8 +451,6 @@ class Server:
         if self._chooser is not None and not update.has_ended:
             self._chooser.add(worker, update, arrival, self.record.pace)
         member.note_update(update, arrival.time, arrival.seconds)
-        if update.passes and not self.record.is_over and not self._method.is_robust:
-            self.record.passes = update.passes
         if update.cursor is not None and not self._method.is_robust:  # a liar could make others skip their data
             self._shares.follow(member, update.cursor)
         # A worker whose loop has ended reads all results, but confirms none.
