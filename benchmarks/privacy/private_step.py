@@ -4,8 +4,9 @@ Reading: A step loads a Poisson sample, computes the clipped sum, adds noise, an
 has a process of its own with one thread, and they take turns. The time is the median of the steps after the first. The
 memory is the process's peak, as a whole and above what it had before. Opacus takes its noise from PyTorch's generator,
 and Quorate from a cryptographic one. Opacus has two modes: "hooks" keeps each row's gradient, and ghost clipping makes
-a second backward pass. "The least" is a plain step without clipping or noise, after a forward pass without gradients.
-No design that gives the script its own outputs, and then computes each person alone, can be faster.
+a second backward pass. "Two plain passes" are a forward pass without gradients, and a step without clipping or noise,
+both on the whole batch. Quorate does at least their arithmetic, since the script needs its own outputs. It can still
+be faster on large batches, since a few people at a time stay in the cache.
 
 The MLP has the layers 784, 256, 256 and 10. The CNN is that of Opacus's example for MNIST. The transformer is a
 `LlamaForSequenceClassification` with 2 layers of width 128, texts of 32 tokens, and LoRA of rank 8 on two projections.
@@ -162,7 +163,7 @@ def compare(name: str, size: int, seconds: float) -> None:
     }
     for column, (ratio, values) in ratios.items():
         figure(f"{row}: {column}", ratio, _GOAL, at_least=False, table="a step", row=row, column=column, **values)
-    column = "the least time, over Opacus's"
+    column = "two plain passes, over Opacus"
     figure(f"{row}: {column}", times["least"] / fastest, None, table="a step", row=row, column=column)
 
 
