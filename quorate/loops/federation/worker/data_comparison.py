@@ -73,7 +73,7 @@ def compare_loaders(script: WatchedScript, run: Connection, sums: ServerSums) ->
 
 def _describe(script: WatchedScript) -> Sequence[float] | None:
     """Return this worker's numbers for the sum; None if it has no loader with a length."""
-    loader = script.loader or _find_loader()
+    loader = _find_loader() if script.loader is None else script.loader
     length = find_length(loader)
     if loader is None or not length:
         return None
