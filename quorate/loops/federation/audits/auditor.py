@@ -149,7 +149,11 @@ class Auditor:
         opening = load(self._key.open(read_bytes(tensors, OPENING), LABEL))
         hidden = opening["secrets"].numpy().tobytes()
         identity = bytes.fromhex(self._clients[worker].key)
-        if not is_signed(identity, describe_case(worker, settings, update, upload), hidden[:SIGNATURE_BYTES]):
+        # A server admits workers without its `outlier_ratio`. The replay has the one that the worker has signed.
+        signature = hidden[:SIGNATURE_BYTES]
+        if not is_signed(identity, describe_case(worker, settings, update, upload), signature):
+            settings = settings.model_copy(update={"outlier_ratio": None})
+        if not is_signed(identity, describe_case(worker, settings, update, upload), signature):
             raise _Forged("it is not signed by the key in the auditor's list")
         settings.require_valid()
         salt = hidden[SIGNATURE_BYTES:][:KEY_BYTES]

@@ -73,9 +73,7 @@ def describe_case(worker: int, settings: Settings, update: Update, upload: Tenso
     """Return what a worker signs. The auditor reads data for nothing else, so a server can't question it about them."""
     header = update.model_dump(mode="json", exclude={"report", "fragments"})
     digests = [[name, *(tensor_digest(each).hex() for each in upload[name])] for name in sorted(upload)]
-    # A server may have an `outlier_ratio` that its workers lack, and no replay depends on it.
-    agreed = settings.model_dump(mode="json", exclude={"outlier_ratio"})
-    return LABEL + digest_of_json([worker, agreed, header, digests])
+    return LABEL + digest_of_json([worker, settings.model_dump(mode="json"), header, digests])
 
 
 class Trainee:
