@@ -112,7 +112,7 @@ def accumulate_in_epochs(rank=0, distribute=plainly, pause=lambda: None):
             run.note("epoch", bar.n)
     later = seen[4:]  # a federation compares its samples within the first step
     assert loader.dataset.loaded[-len(later) :] == later
-    assert len(loader.dataset.loaded) <= len(seen) + 8  # some samples are compared between the workers
+    assert len(loader.dataset.loaded) <= len(seen) + 3 * 8  # a federation reads the compared samples thrice
     return run.report(seen=seen)
 
 
