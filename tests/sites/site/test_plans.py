@@ -1,5 +1,6 @@
 """Analysis plans at real sites with rules: one approval, and what it does not cover."""
 
+import numpy as np
 import pandas as pd
 import pytest
 import statsmodels.formula.api as smf
@@ -128,11 +129,12 @@ def test_models_of_a_plan_run_at_once_and_equal_statsmodels(tmp_path):
     rows = pd.DataFrame([row for table in tables for row in table]).dropna().query("age >= 32")
     federation = Federation(tmp_path, tables, approve="ask")
     approve(federation, format_study("sick ~ age"))
+    rows = rows.assign(log_cost=np.log(rows["cost"]))
     women = rows.query("sex == 'female'")
     old = rows.query("age >= 60")
     for text, expected in [
         (format_study("sick ~ age + arm", subgroup={"sex": "female"}), smf.logit("sick ~ age + arm", women)),
-        (format_study("log(cost) ~ age + arm * sex"), smf.ols("np.log(cost) ~ age + arm * sex", rows)),
+        (format_study("log(cost) ~ age + arm * sex"), smf.ols("log_cost ~ age + arm * sex", rows)),
         (format_study("sick ~ age + C(stage)", subgroup={"I(age>=60)": True}), smf.logit("sick ~ age + C(stage)", old)),
     ]:
         outcome = federation.run(text)
