@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset, default_collate
+from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default_collate
 
 from quorate.core.errors import QuorateError
 from quorate.core.global_generators import RandomState, seed_all_temporarily, set_seed
@@ -133,6 +133,22 @@ def _copy_containers(rows: Sequence[Any]) -> Any:
     return replace(list(rows), lambda each: each, lambda _: False)
 
 
+def select(tensor: Tensor, places: Tensor) -> Tensor:
+    """Return `tensor[places]`, but faster than PyTorch's indexing."""
+    return tensor.index_select(0, places.flatten().to(tensor.device)).unflatten(0, places.shape)
+
+
+def _stack_tensors(dataset: Any, indices: Sequence[int]) -> list[Tensor] | None:
+    """Return what `default_collate` makes of some rows of a `TensorDataset`; None for other data sets."""
+    while type(dataset) is Subset:
+        indices = [int(dataset.indices[each]) for each in indices]
+        dataset = dataset.dataset
+    if type(dataset) is not TensorDataset:
+        return None
+    places = torch.from_numpy(np.array(indices, np.int64) % len(dataset))
+    return [select(each, places) for each in dataset.tensors]
+
+
 class SentinelRows(NamedTuple):
     """The rows of one person, which each step of a run collates again, to find a state; see `Sentinel`.
 
@@ -197,22 +213,30 @@ class Collator(Dataset[Any]):
         return {path: each.clone() if isinstance(each, Tensor) else each for path, each in leaves.items()}
 
     def __getitem__(self, draw: Any) -> tuple[Any, list[Group], dict[Path, Any]]:
-        indices = draw.indices
-        with draw_secretly(torch.device("cpu")):
-            wanted = list(dict.fromkeys([*indices, *draw.shown]))
-            rows = dict(zip(wanted, self.read(wanted), strict=True))
-            shown = [rows[each] for each in draw.shown]
-            if self._collate is not default_collate:
-                shown = self._collate(_copy_containers(shown))
-                with keep_variables([self._variables]):
-                    groups = self._collate_each(draw, rows)
-            else:
-                shown = default_collate(shown)
-                stacked = shown if indices == draw.shown or not indices else default_collate([rows[i] for i in indices])
-                leaves = dict(walk(stacked))
-                are_tensors = all(isinstance(each, Tensor) for each in leaves.values())
-                groups = self._cut(draw, leaves) if are_tensors else self._collate_each(draw, rows)
+        shown = _stack_tensors(self._dataset, draw.shown) if self._collate is default_collate else None
+        if shown is None:
+            with draw_secretly(torch.device("cpu")):
+                shown, groups = self._collate_rows(draw)
+        else:
+            indices = draw.indices
+            stacked = shown if indices == draw.shown else _stack_tensors(self._dataset, indices)
+            groups = self._cut(draw, dict(walk(stacked)))
         return shown, groups, self.collate_sentinel(draw.copies)
+
+    def _collate_rows(self, draw: Draw) -> tuple[Any, list[Group]]:
+        """Return the script's batch, and the people's."""
+        indices = draw.indices
+        wanted = list(dict.fromkeys([*indices, *draw.shown]))
+        rows = dict(zip(wanted, self.read(wanted), strict=True))
+        if self._collate is not default_collate:
+            shown = self._collate(_copy_containers([rows[each] for each in draw.shown]))
+            with keep_variables([self._variables]):
+                return shown, self._collate_each(draw, rows)
+        shown = default_collate([rows[each] for each in draw.shown])
+        stacked = shown if indices == draw.shown or not indices else default_collate([rows[i] for i in indices])
+        leaves = dict(walk(stacked))
+        are_tensors = all(isinstance(each, Tensor) for each in leaves.values())
+        return shown, self._cut(draw, leaves) if are_tensors else self._collate_each(draw, rows)
 
     def load(self, draw: Draw) -> Batch:
         """Load a draw in this process."""
@@ -227,7 +251,7 @@ class Collator(Dataset[Any]):
         for count in np.unique(counts).tolist():
             offsets = np.array(Collator.repeat(range(count), draw.copies))
             places = torch.from_numpy(starts[counts == count, None] + offsets)
-            tensors = {path: each[places] for path, each in stacked.items()}
+            tensors = {path: select(each, places) for path, each in stacked.items()}
             groups.append(Group(draw.people[counts == count], len(offsets), tensors, ()))
         return groups
 

@@ -20,4 +20,5 @@ def draw_noise(entries: int, deviation: float) -> NDArray[np.float64]:
     words = torch.zeros(entries, dtype=torch.int64, device="cpu")
     add_mask((words,), os.urandom(32))
     odd = words.bitwise_right_shift_(10).bitwise_or_(1)  # between -2^53 and 2^53, so float64 holds them exactly
-    return odd.double().mul_(2.0**-53).erfinv_().mul_(sqrt(2) * deviation).numpy()
+    uniform = words.view(torch.float64).copy_(odd)  # in place, since new memory costs more than the arithmetic
+    return uniform.mul_(2.0**-53).erfinv_().mul_(sqrt(2) * deviation).numpy()

@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn import functional
 from torch.nn.utils.rnn import pack_padded_sequence, pad_sequence
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import default_collate
+from torch.utils.data import Subset, TensorDataset, default_collate
 
 import quorate
 from quorate.core.errors import QuorateError
@@ -213,6 +213,19 @@ def test_a_person_has_the_clipped_mean_of_their_rows(collate):
     model = MODELS["in place"]()
     people = [0, 1, 0, 2, 0, 1]
     assert_close(take_sum(model, classify, rows, collate, people), clip_by_loop(model, classify, rows, None, people))
+
+
+@pytest.mark.parametrize("people", [None, [0, 1, 0, 2, 1]])
+def test_a_subset_of_a_tensor_dataset_gives_the_sum_of_its_rows(people):
+    def compute_loss(model, batch, step):
+        return functional.cross_entropy(model(batch[0].mul_(2)), batch[1])
+
+    torch.manual_seed(0)
+    model = nn.Linear(4, 3)
+    whole = TensorDataset(torch.randn(9, 4), torch.arange(9) % 3)
+    rows = Subset(Subset(whole, torch.tensor([8, 1, -2, 3, 0, 5])), [5, 0, 2, 1, 4])
+    expected = clip_by_loop(model, compute_loss, list(rows), people=people)
+    assert_close(take_sum(model, compute_loss, rows, people=people, steps=2), expected)
 
 
 def test_a_row_with_nan_counts_as_zero():

@@ -331,7 +331,10 @@ class ClippedSum:
         if not self._counted:
             raise QuorateError("with `privacy`, each step needs the gradient of a batch that Quorate has drawn", LOADER)
         with self.pause():
-            total = torch.cat([each.flatten().cpu() for each in self._totals]).double()
+            sizes = [each.numel() for each in self._totals]
+            total = torch.empty(sum(sizes), dtype=torch.float64, device="cpu")
+            for part, each in zip(total.split(sizes), self._totals, strict=True):
+                part.copy_(each.flatten().cpu())
         self._counted = []
         self._totals = []
         return total

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
-from quorate.loops.privacy.batches import Group
+from quorate.loops.privacy.batches import Group, select
 from quorate.loops.privacy.gradients.class_weights import ClassWeights
 from quorate.loops.privacy.gradients.layers import Gradients, Whole, widen
 from quorate.loops.privacy.gradients.together import Computed, Diverged, Together
@@ -105,7 +105,7 @@ class Clipper:
                     return None
                 return compute_alone(trace, self._trained, group.take(int(places[0])), group.rows)
             try:
-                batches = {path: group.tensors[path][places] for path in trace.inputs}
+                batches = {path: select(group.tensors[path], places) for path in trace.inputs}
                 return self._together.compute(batches, len(places), group.rows)
             except (Diverged, QuorateError):
                 raise
