@@ -31,7 +31,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Literal, NamedTuple, get_args
 
-from quorate.core.errors import DataError
+from quorate.core.errors import DataError, RunError
 from quorate.core.files import WriteError, sync_descriptor, to_json
 from quorate.privacy.differential.accounting import Release, Sampling, normalize_releases
 from quorate.privacy.differential.tree_noise import sensitivity
@@ -216,6 +216,23 @@ class Ledger:
                 ) from error
         if complete < len(content) and self._file.writable():
             self._file.truncate(complete)
+
+
+def has_limit(path: Path) -> bool:
+    """Return whether there is a ledger at a path, and its officer has set a limit."""
+    if not path.is_file():
+        return False
+    with Ledger(path, is_read_only=True) as ledger:
+        return any(each.get("note") == "limit" for each in ledger.list_lines())
+
+
+def require_no_limit(path: Path | None, what: str, remedy: str) -> None:
+    """Raise a `RunError` if a ledger has an officer's limit, for something that would not be held to that limit."""
+    if path is not None and has_limit(path):
+        raise RunError(
+            f"the officer has limited the epsilon of these data in `{path}`, but that limit can't cover {what}",
+            f"{remedy}; for the rows of other people, use another invitation in another folder",
+        )
 
 
 def _open(path: Path, is_read_only: bool) -> BinaryIO:

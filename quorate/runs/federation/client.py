@@ -53,7 +53,7 @@ from quorate.runs.federation.handshake import (
     request_limits,
     require_federated,
 )
-from quorate.runs.federation.home import private_home
+from quorate.runs.federation.home import choose_recipe_home, private_home
 from quorate.runs.federation.own_results import keep_metric
 from quorate.runs.federation.repeated_rounds import with_last_round
 from quorate.runs.federation.run_rules import follow_run_rules, with_original_privacy
@@ -112,7 +112,7 @@ def join(
         give_up: seconds without contact with the server after which to stop; None: never.
     """
     identity = ClientIdentity.load(bundle)
-    folder = home or bundle.with_name(f"{bundle.stem}-home")
+    folder = choose_recipe_home(bundle, home)
     run = partial(run_client, device=device, threads=threads)
     with _lock_client_home(folder), readable():
         return run_until_signal(run(identity, recipe, folder, data=data, part=part, give_up=give_up, log=log))

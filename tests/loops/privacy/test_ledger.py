@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 from contextlib import ExitStack, contextmanager
+from importlib import import_module
 from math import sqrt
 from pathlib import Path
 from types import SimpleNamespace
@@ -186,6 +187,46 @@ def test_no_script_raises_the_officers_limit():
     for weaker in ({"delta": 1e-3}, {"colluding": 0}):
         with pytest.raises(RunError, match="has the limit of epsilon 1"):
             spend(**weaker)
+
+
+def test_another_ledger_is_no_way_around_the_officers_limit():
+    command(HOME, "--limit", 1)
+    with pytest.raises(RunError, match="a run that is charged to `other"):
+        spend(ledger="other.jsonl")
+    assert not Path("other.jsonl").exists()
+    command("other.jsonl", "--limit", 2)
+    with opened(ledger="other.jsonl") as account:
+        assert account.limit == 2
+
+
+def test_a_training_without_privacy_is_no_way_around_the_officers_limit(world):
+    def train_without_privacy(machine, federation):
+        model = nn.Linear(1, 1)
+        with quorate.distributed(model, torch.optim.SGD(model.parameters(), 0.1), federation=federation):
+            pytest.fail("the loop has begun")
+
+    command("w0-home/privacy.jsonl", "--limit", 1)
+    world.heard = []
+    world.start(train_without_privacy, 0)
+    with pytest.raises(RunError, match="can't cover a training without `privacy`"):
+        world.run()
+    assert not world.heard
+
+
+def test_exact_columns_are_no_way_around_the_officers_limit(monkeypatch):
+    monkeypatch.setattr("quorate.loops.federation.preparation.party.read_invitation", lambda _: invite())
+    command(HOME, "--limit", 1)
+    with pytest.raises(RunError, match="can't cover `prepare_columns` without `privacy`"):
+        quorate.prepare_columns({"age": [40, 50]}, federation="north.json", workers=3)
+
+
+@pytest.mark.parametrize("home", [None, Path("elsewhere")])
+@pytest.mark.parametrize("module", ["client", "relayed.relayed_client"])
+def test_a_recipe_is_no_way_around_the_officers_limit(monkeypatch, module, home):
+    monkeypatch.setattr("quorate.network.identity.credentials.ClientIdentity.load", lambda _: None)
+    command(HOME, "--limit", 1)
+    with pytest.raises(RunError, match="can't cover a recipe"):
+        import_module(f"quorate.runs.federation.{module}").join(Path("north.json"), None, home=home)
 
 
 def test_four_runs_with_a_quarter_get_the_same_noise_and_spend_the_budget():

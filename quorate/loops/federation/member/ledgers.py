@@ -19,9 +19,10 @@ from quorate.core.errors import DataError, QuorateError
 from quorate.core.files import quote_path, write_atomically
 from quorate.core.log import print_event
 from quorate.loops.federation.member.invitation import Invitation
+from quorate.loops.privacy.guarantee import EXAMPLE
 from quorate.loops.privacy.party_ledger import PartyLedger, Sharing, Source
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.privacy.differential.ledger import Ledger
+from quorate.privacy.differential.ledger import Ledger, has_limit, require_no_limit
 from quorate.programs.rounds.messages import LedgerMark
 from quorate.runs.federation.home import _find_home, private_home
 from quorate.runs.privacy_ledger import LEDGER
@@ -100,6 +101,12 @@ def find_default_ledger(identity: ClientIdentity) -> Path | None:
     return own
 
 
+def require_unlimited(invitation: Invitation, what: str) -> None:
+    """Raise a `RunError` if a party whose officer has set a limit would send something without noise."""
+    if not invitation.is_shared:
+        require_no_limit(find_default_ledger(invitation.identity), f"{what} without `privacy`", f"pass {EXAMPLE}")
+
+
 def require_no_loss(path: Path, identity: ClientIdentity | None) -> None:
     """Raise a `DataError` if a file is missing that this machine knows as a ledger, also as an invitation's."""
     files = [_locate_memo(os.fsencode(path.resolve())), *([] if identity is None else [_locate_own_memo(identity)])]
@@ -143,6 +150,12 @@ class OwnLedger:
         path = named or find_default_ledger(identity)
         if path is None:
             raise QuorateError("the privacy ledger belongs beside the invitation, but that is no file", _NAME_ONE)
+        if named is not None and not has_limit(named):
+            require_no_limit(
+                find_default_ledger(identity),
+                f"a run that is charged to `{named}`",
+                f"leave out `ledger`, or let the officer limit it: quorate ledger {quote_path(named)} --limit EPSILON",
+            )
         self._path = path.resolve()
         self._is_named = named is not None
         self._place = "" if named is None else hashlib.sha256(os.fsencode(named)).hexdigest()[:16]

@@ -27,6 +27,7 @@ from quorate.loops.columns.request import Request
 from quorate.loops.columns.terms import OwnColumns, Stages
 from quorate.loops.federation.member.home import load_signer, open_account, open_home
 from quorate.loops.federation.member.invitation import Invitation, read_invitation
+from quorate.loops.federation.member.ledgers import require_unlimited
 from quorate.loops.federation.preparation.client import Preparer
 from quorate.loops.federation.preparation.messages import Preparing
 from quorate.loops.federation.preparation.payer import Payer
@@ -75,6 +76,7 @@ def prepare_with_server(
         account = None
         payer = None
         if privacy is None:
+            require_unlimited(invitation, "`prepare_columns`")
             compute_exactly(request, own, people).close()  # which refuses wrong values before the others wait
         elif is_first:
             account = open_account(privacy, invitation, stack)

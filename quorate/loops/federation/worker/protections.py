@@ -19,7 +19,7 @@ from quorate.loops.federation.masks.holder import Holder
 from quorate.loops.federation.masks.packer import MaskingPacker
 from quorate.loops.federation.member.home import load_signer
 from quorate.loops.federation.member.invitation import Invitation
-from quorate.loops.federation.member.ledgers import OwnLedger
+from quorate.loops.federation.member.ledgers import OwnLedger, require_unlimited
 from quorate.loops.federation.member.model_parts import ModelParts
 from quorate.loops.federation.questions import Tensors
 from quorate.loops.federation.trust_settings import OR_UNMASKED, describe_protections
@@ -130,6 +130,8 @@ class Protections:
                 self.ledger = OwnLedger(None, invitation, stack)
         if self.has_noise or self._settings.privacy is not None:
             self._parts.fix_buffers()
+        else:
+            require_unlimited(invitation, "a training")
         return lines
 
     def require_whole_account(self, welcome: Welcome) -> None:

@@ -35,7 +35,7 @@ from quorate.runs.federation.agreement import (
 )
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.handshake import Log, log_to_stderr
-from quorate.runs.federation.home import private_home
+from quorate.runs.federation.home import choose_recipe_home, private_home
 from quorate.runs.federation.operators import ENGINE
 from quorate.runs.federation.relayed.rank_recorders import ClientRecorder
 from quorate.runs.federation.relayed.ranks import assign_ranks, select_client_shard, training_of_rank
@@ -64,7 +64,7 @@ def join(
 ) -> dict[str, float | None]:
     """Run a client until the run is finished; see `run_rank`."""
     identity = ClientIdentity.load(bundle)
-    folder = home or bundle.with_name(f"{bundle.stem}-home")
+    folder = choose_recipe_home(bundle, home)
     run = partial(run_rank, device=device, threads=threads)
     with private_home(folder):
         return run_until_signal(run(identity, recipe, folder, data=data, part=part, give_up=give_up, log=log))
