@@ -25,7 +25,7 @@ from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.library_versions import OLDEST, require_version
 from quorate.core.torch_internals import AnyBatchOrInstanceNorm
 from quorate.integrations.lightning_internals import disable_signal_handlers
-from quorate.loops.script_warnings import warn_in_script
+from quorate.loops.script_warnings import show_in_script
 from quorate.tasks import Task
 from quorate.tasks.own_training import own_training
 
@@ -250,8 +250,8 @@ class _Rounds:
         for each in caught:
             if (text := str(each.message)) not in self.warned:
                 self.warned.add(text)
-                if each.category is QuorateWarning:
-                    warn_in_script(text)
+                if isinstance(each.message, QuorateWarning):
+                    show_in_script(each.message)
                 else:
                     warnings.warn_explicit(each.message, each.category, each.filename, each.lineno)
 
@@ -292,13 +292,13 @@ def _restore_weights(module: nn.Module, received: Mapping[str, Tensor]) -> None:
 
 
 def _check_remaining_schedule(trainer: Any) -> None:
-    """Raise or warn if `keep_optimizer` would continue a learning rate schedule that ended in the first round."""
+    """Raise if `keep_optimizer` would continue a learning rate schedule that ended in the first round."""
     for scheduler in (each.scheduler for each in trainer.lr_scheduler_configs):
         problem = f"`keep_optimizer` continues the `{type(scheduler).__name__}`, but after one round"
         if isinstance(scheduler, OneCycleLR) and scheduler.last_epoch >= scheduler.total_steps:
             raise RecipeError(f"{problem} it has no steps left", _LONGER)
         if not any(group["lr"] for group in scheduler.optimizer.param_groups):
-            warn_in_script(f"{problem} its learning rate is 0; {_LONGER}")
+            raise RecipeError(f"{problem} its learning rate is 0", _LONGER)
 
 
 def _list_optimizers(trainer: Any) -> list[Any]:

@@ -1,6 +1,6 @@
 """The one path of warnings to a script. They name its line, and reach the user even if it has turned all warnings off.
 
-Many scripts silence their libraries in their first lines. But our warnings say that a number or a model is wrong. So
+Many scripts silence their libraries in their first lines. But our warnings concern the script's own training. So
 only a filter that names `QuorateWarning`, or the text of a warning, can hide them.
 """
 
@@ -16,14 +16,19 @@ from warnings import warn_explicit
 
 from quorate.core.errors import QuorateWarning
 from quorate.core.library_files import is_library_file
+from quorate.core.warning_kinds import WarningText
 
 _PRINTED = "__quorate_printed__"  # in the script's module, beside Python's own record of its warnings
 
 
-def warn_in_script(text: str) -> None:
+def warn_in_script(text: WarningText) -> None:
     """Warn at the innermost line of the present call that belongs to no library, or else at the caller's."""
-    warning = QuorateWarning(text)
-    frame = _find_script_frame(sys._getframe(1))
+    show_in_script(QuorateWarning(str(text)), sys._getframe(1))
+
+
+def show_in_script(warning: QuorateWarning, caller: FrameType | None = None) -> None:
+    """Do the same for a warning that exists already, such as one that was caught."""
+    frame = _find_script_frame(caller or sys._getframe(1))
     file = frame.f_code.co_filename
     module = str(frame.f_globals.get("__name__"))
     filters = list(_match_filters(str(warning), module, frame.f_lineno))

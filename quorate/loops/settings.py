@@ -27,7 +27,6 @@ from quorate.exchange.exchange import Exchange
 from quorate.loops.bits_setting import read_bits
 from quorate.loops.division_settings import NAMES, read_division
 from quorate.loops.parties.party import read_own_data
-from quorate.loops.script_warnings import warn_in_script
 from quorate.programs import make_plan
 from quorate.runs.recipe import builders, schema
 
@@ -66,9 +65,9 @@ class LoopSettings:
             if codec is None:
                 codec = settings.pop("codec", None)
         given = dict(settings)
-        for name in _OF_LOOP.keys() & settings.keys():
-            warn_in_script(f"`{name}` has no effect in your own loop: {_OF_LOOP[name]}")
-            del settings[name]
+        for name, remedy in _OF_LOOP.items():
+            if settings.pop(name, None):
+                raise RecipeError(f"`{name}` would have no effect in your own loop", f"leave it out, and {remedy}")
         self._facts = {
             "the program": _canonical_text(program),
             "the codec": _canonical_text(codec),

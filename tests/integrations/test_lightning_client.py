@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.integrations.lightning_client import lightning_task
 from quorate.runs.recipe import recipe
@@ -219,7 +219,7 @@ def test_layers_that_a_hook_creates_get_the_weights_of_the_round(lightning, hook
     assert training.evaluate(trained) == pytest.approx({"test_loss": plain.compute_loss(DATA.tensors).item()})
 
 
-def test_a_kept_schedule_that_ends_with_the_first_round_is_reported(lightning):
+def test_a_kept_schedule_that_ends_with_the_first_round_is_refused(lightning):
     def run_round(schedule):
         def configure(self):
             scheduler = schedule(optimizer := alone(self), self.trainer.estimated_stepping_batches)
@@ -232,7 +232,7 @@ def test_a_kept_schedule_that_ends_with_the_first_round_is_reported(lightning):
     run_round(lambda optimizer, steps: schedulers.OneCycleLR(optimizer, 0.1, 5 * steps))
     with pytest.raises(QuorateError, match="no steps left"):
         run_round(lambda optimizer, steps: schedulers.OneCycleLR(optimizer, 0.1, steps))
-    with pytest.warns(QuorateWarning, match="learning rate is 0"):
+    with pytest.raises(QuorateError, match="learning rate is 0"):
         run_round(lambda optimizer, steps: schedulers.LambdaLR(optimizer, lambda step: max(0, 1 - step / steps)))
 
 

@@ -6,7 +6,7 @@ from torch import nn
 
 import quorate
 from quorate.core import registry
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.top_k import TopK
 from quorate.loops.settings import LoopSettings
@@ -77,9 +77,12 @@ def test_sites_are_a_table():
     assert found.program.keywords["sites"].ranks == ((0, 1),)
 
 
-def test_settings_that_the_loop_decides_get_a_warning():
-    with pytest.warns(QuorateWarning, match="`learning_rate` has no effect"):
-        assert enter(learning_rate="cosine", steps=100) is None
+def test_settings_that_the_loop_decides_are_refused_unless_they_are_off():
+    with pytest.raises(QuorateError, match=r"`learning_rate` would have no effect.*\nhint: .*use a scheduler"):
+        enter(learning_rate="cosine", steps=100)
+    with pytest.raises(QuorateError, match=r"`split_work` would have no effect.*\nhint: .*around the loop's data"):
+        enter({"name": "auto", "split_work": True})
+    assert enter("auto", split_work=False) is None
 
 
 @pytest.mark.parametrize("variable", ["SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE", "WORLD_SIZE"])
