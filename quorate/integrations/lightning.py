@@ -19,6 +19,7 @@ import torch
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.core.library_versions import is_older
+from quorate.core.warning_kinds import Expense
 from quorate.integrations import lightning_internals as internals
 from quorate.integrations.epochs import keeps_loader_whole, must_stop, require_flag, require_pooled_metrics
 from quorate.loops.distributed import _read_settings, distributed
@@ -292,8 +293,10 @@ class QuorateStrategy(ShardingStrategy):
             is_alone = self._is_requeued or trainer.interrupted
             if trainer.interrupted and (self._keeps_own_model or (self._has_server and self._is_party)):
                 warn_in_script(
-                    "training was interrupted, so the checkpoint holds the model and optimizer of rank 0 only, not the "
-                    "workers' average; prefer a regular checkpoint"
+                    Expense(
+                        "training was interrupted, so the checkpoint holds the model and optimizer of rank 0 only,"
+                        " not the workers' average; prefer a regular checkpoint"
+                    )
                 )
             elif self.loop is not None and is_alone:
                 if trainer.is_global_zero or self.loop.is_sharded:

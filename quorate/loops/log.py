@@ -10,6 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
+from quorate.core.warning_kinds import Expense
 from quorate.loops.script_warnings import warn_in_script
 
 _LONGEST_NAME = 64
@@ -59,7 +60,7 @@ def set_late_warning(is_on: bool) -> None:
 def _warn_late(values: Mapping[str, float | Tensor]) -> None:
     set_late_warning(False)
     names = ", ".join(f"`{each}`" for each in values)
-    text = (
+    text = Expense(
         f"this worker has left its federation, so the server does not show {names}; log it before"
         " `with quorate.distributed(...)` or the trainer's loop ends"
     )
@@ -91,5 +92,5 @@ def log_numbers(values: Mapping[str, Any]) -> None:
             why = "it is not one number"
             if not is_name(name):
                 why = f"a name has 1 to {_LONGEST_NAME} printable characters"
-            warn_in_script(f"the federation's server does not show {name!r}: {why}")
+            warn_in_script(Expense(f"the federation's server does not show {name!r}: {why}"))
     log(taken)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from quorate.core.layout import copy_to_buffer
@@ -93,20 +93,19 @@ def _describe_steps(steps: Sequence[int]) -> str:
     return " and ".join(map(str, steps if len(set(steps)) > 1 else steps[:1]))
 
 
-def describe_passed_steps(meeting: Meeting, passed_before: Sequence[int]) -> tuple[str, str]:
-    """Return a note on the steps that were passed before the loop's end, and a warning about those at its end."""
-    note = ""
+def describe_passed_steps(meeting: Meeting, passed_before: Sequence[int]) -> Iterator[str]:
+    """Yield a line on the steps that were passed before the loop's end, and one on those at its end, if any were."""
     if counts := [f"rank {rank}: {count}" for rank, count in enumerate(passed_before) if count]:
-        note = (
+        yield (
             f"some processes had no batch for some steps ({', '.join(counts)}), as when a script skips batches; the"
             " others made those steps"
         )
     if meeting.is_even:
-        return note, ""
+        return
     steps = {rank: _describe_steps(each.steps) for rank, each in sorted(meeting.arrivals.items())}
     last = steps[meeting.leader]
     early = ", ".join(f"rank {rank} after {count}" for rank, count in steps.items() if count != last)
-    return note, (
+    yield (
         f"the processes have left the loop after different numbers of steps: {early}, but rank"
         f" {meeting.leader} after {last}. The run went on without those that had left, and all end with the same model"
     )

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from torch import Tensor
 
 from quorate.core.log import print_event
+from quorate.core.warning_kinds import Unresolved
 from quorate.exchange.codecs.identity import Identity
 from quorate.loops.group.loads import LoadAdoption
 from quorate.loops.group.loop_checkpoints import LoopCheckpoints
@@ -106,8 +107,10 @@ class GroupModel:
         if loop.has_own_model() and loop not in self._warned:
             self._warned.add(loop)
             warn_in_script(
-                f"after step {loop.steps}, `{loop.name or 'this program'}` has no common model, so `loop.common()`"
-                " shows this worker's own; `loop.averaged()` on all processes gives their average"
+                Unresolved(
+                    f"after step {loop.steps}, `{loop.name or 'this program'}` has no common model, so `loop.common()`"
+                    " shows this worker's own; `loop.averaged()` on all processes gives their average"
+                )
             )
         return []
 

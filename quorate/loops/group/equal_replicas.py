@@ -7,6 +7,7 @@ from collections.abc import Callable
 from torch.nn import functional
 
 from quorate.core.errors import QuorateError
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.group.common_draws import CommonDraws
 from quorate.loops.group.program_adapter import LoopTraining
 from quorate.loops.node.replicas import Replicas
@@ -85,8 +86,10 @@ class EqualReplicas:
         self.draws.expect_draws()
         if self.replicas.node.rank == 0:
             warn_in_script(
-                "equal gradients have given the workers different weights, as with an optimizer that also uses its"
-                " worker's own loss or Hessian; all continue from those of rank 0 whenever that is found"
+                Unresolved(
+                    "equal gradients have given the workers different weights, as with an optimizer that also uses its"
+                    " worker's own loss or Hessian; all continue from those of rank 0 whenever that is found"
+                )
             )
 
     def follow_rank_zero(self, view: ParametersView) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from torch import nn
 
 from quorate.core.errors import QuorateError
+from quorate.core.warning_kinds import Expense, Unresolved
 from quorate.exchange.codecs.identity import Identity
 from quorate.loops.group.loop_state import warn
 from quorate.loops.group.optimizer_loop import OptimizerLoop
@@ -162,8 +163,10 @@ class LoadAdoption:
         if different and warns:
             warn(
                 self._model.everyone,
-                f"the workers have loaded different weights before step {loop.steps + 1}, and computed its gradient"
-                " with them; all continue from those of rank 0. Load the same weights on all, or before the `with`",
+                Unresolved(
+                    f"the workers have loaded different weights before step {loop.steps + 1}, and computed its gradient"
+                    " with them; all continue from those of rank 0. Load the same weights on all, or before the `with`"
+                ),
             )
         if _remembers_parameters(loop):
             if warns:
@@ -175,8 +178,10 @@ class LoadAdoption:
         if loop.steps and has_memory(loop) and not loses_nothing:
             warn(
                 self._model.everyone,
-                f"{cause}, so the workers have averaged their models,"
-                " and outer momentum and the residuals of the codec start from zero",
+                Expense(
+                    f"{cause}, so the workers have averaged their models,"
+                    " and outer momentum and the residuals of the codec start from zero"
+                ),
             )
 
     def restart(self, loop: OptimizerLoop) -> None:

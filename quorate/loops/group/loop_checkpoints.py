@@ -14,6 +14,7 @@ from typing import Any
 
 from quorate.core.errors import QuorateError
 from quorate.core.trees import leaves
+from quorate.core.warning_kinds import Expense
 from quorate.loops.group import loop_state
 from quorate.loops.group.loads import LoadAdoption, has_memory
 from quorate.loops.group.loop_state import RESUMABLE, SavedState, State, warn
@@ -325,5 +326,5 @@ class LoopCheckpoints:
         """Warn that the loop state in the optimizer is ignored, and why."""
         warn(
             self._everyone,
-            f"the state of an earlier loop in the optimizer is not used, and the program starts anew: {cause}",
+            Expense(f"the state of an earlier loop in the optimizer is not used, and the program starts anew: {cause}"),
         )

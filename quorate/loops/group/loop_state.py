@@ -36,6 +36,7 @@ from quorate.core import registry
 from quorate.core.errors import QuorateError
 from quorate.core.shared_state import compute_fingerprint, require_same
 from quorate.core.trees import leaves, nest
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.program_adapter import ProgramState
 from quorate.loops.node.replicas import Replicas
@@ -364,8 +365,10 @@ class SavedState:
         if header["is_exchanging"]:
             warn(
                 everyone,
-                "the checkpoint was taken while an exchange overlapped with the steps, so that exchange is left out"
-                " and its changes are sent with the next one",
+                Expense(
+                    "the checkpoint was taken while an exchange overlapped with the steps, so that exchange is left out"
+                    " and its changes are sent with the next one"
+                ),
             )
         own = nest(self._tensors_with_prefix(f"{rank}.own.")) if all(have_own) else {}
         frozen = {name: each for name, each in held.items() if each.requires_grad and name not in header["parameters"]}
@@ -385,7 +388,10 @@ class SavedState:
             cause = f"the checkpoint was saved by {size} processes, not {everyone.node.size}"
         else:
             cause = "the checkpoint lacks the local state of some processes (each would have to save its own file)"
-        warn(everyone, f"{cause}, so all continue from its model and optimizer, without the residuals of the codec")
+        warn(
+            everyone,
+            Expense(f"{cause}, so all continue from its model and optimizer, without the residuals of the codec"),
+        )
 
     def _tensors_with_prefix(self, prefix: str) -> dict[str, Tensor]:
         """Return the saved tensors whose names start with `prefix`, with the prefix removed."""
@@ -419,7 +425,7 @@ class SavedState:
         return whole
 
 
-def warn(everyone: Replicas, message: str) -> None:
+def warn(everyone: Replicas, message: WarningText) -> None:
     """Issue a warning on rank 0 only, for a condition that all processes have detected."""
     if everyone.node.rank == 0:
         warn_in_script(message)

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.torch_internals import DDP_IGNORED, count_writes, get_buffer_table, get_storage_id
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.group.loop_state import warn
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.node.replicas import Replicas
@@ -351,8 +352,11 @@ class BufferSync:
             if name in overlooked and self._steps > _FIRST_AUDITS:
                 warn(
                     everyone,
-                    f"the buffer `{name}` has begun to change through `.data`, so the workers had different values for"
-                    f" up to {_AUDIT_PERIOD} synchronisations; write to the buffer itself, within `torch.no_grad()`",
+                    Unresolved(
+                        f"the buffer `{name}` has begun to change through `.data`, so the workers had different values"
+                        f" for up to {_AUDIT_PERIOD} synchronisations; write to the buffer itself, within"
+                        " `torch.no_grad()`"
+                    ),
                 )
 
     def _read_buffers(self, audits: bool) -> Collection[str]:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from quorate.core.warning_kinds import WarningText
 from quorate.loops.group.loop_state import warn
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.replicated_model import ReplicatedModel
@@ -58,6 +59,6 @@ class GroupProcesses:
         if self._model.everyone.node.rank == 0:
             print(text, file=sys.stderr, flush=True)
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: WarningText) -> None:
         """Warn on rank 0."""
         warn(self._model.everyone, text)

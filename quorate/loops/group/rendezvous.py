@@ -217,18 +217,17 @@ class Rendezvous:
             )
         return meeting.is_complete
 
-    def meet_at_end(self) -> str:
-        """Wait until all have left the loop; return a warning if they have done so at different steps."""
+    def meet_at_end(self) -> None:
+        """Wait until all have left the loop, and say so if they have made different numbers of steps."""
         self._finish_steps()
         if not self._can_pass_steps:
             self._require_equal_steps("")
-            return ""
+            return
         meeting = self._attend(self.attendance.meet_at_end)
         passed = [each.notes["passed"] for _, each in sorted(meeting.arrivals.items())]
-        note, warning = describe_passed_steps(meeting, passed)
-        if note and self._node.rank == 0:
-            print(note, file=sys.stderr, flush=True)
-        return warning
+        if self._node.rank == 0:
+            for line in describe_passed_steps(meeting, passed):
+                print(line, file=sys.stderr, flush=True)
 
     def _require_equal_steps(self, what: str) -> None:
         """Raise unless all workers have made equally many steps; `what` names the caller."""

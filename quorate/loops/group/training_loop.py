@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
 from quorate.core.program_traits import get_traits
+from quorate.core.warning_kinds import Expense, Unresolved
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 from quorate.loops.bits_setting import read_bits
@@ -178,7 +179,9 @@ class DistributedLoop(Loop):
             self._warn_of_absence("`loop.synchronize()`", "has no effect")
 
     def _warn_of_absence(self, what: str, effect: str) -> None:
-        warn_in_script(f"{what} {effect}, since not all processes call it: some have left the loop, or skip that line")
+        warn_in_script(
+            Unresolved(f"{what} {effect}, since not all processes call it: some have left the loop, or skip that line")
+        )
 
     def average_copy(self, model: Any) -> None:
         """Average a copy of the model over the workers, in place. All processes must call this.
@@ -271,8 +274,10 @@ class DistributedLoop(Loop):
         if not was_alone:
             warn(
                 self._model.everyone,
-                f"not all processes save after step {self._group.processes.get_step()}, so the file has their last"
-                " common model, with this process's own buffers; save on all processes",
+                Expense(
+                    f"not all processes save after step {self._group.processes.get_step()}, so the file has their last"
+                    " common model, with this process's own buffers; save on all processes"
+                ),
             )
         return self.common()
 

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.core.program_traits import get_traits
+from quorate.core.warning_kinds import Expense
 from quorate.engines.processes.machine_node import MachineNode
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
@@ -76,9 +77,11 @@ def _choose_program(script: WatchedScript, program: Program, model: ReplicatedMo
         return program, bool(problem)
     warn(
         everyone,
-        f"{problem}. In place of `{get_program_name(program) or 'this program'}`, the workers therefore average their"
-        ' gradients in every step, which sends more; use "auto", which compresses them as the link needs, or an'
-        " optimizer that updates the weights in place, such as AdamW",
+        Expense(
+            f"{problem}. In place of `{get_program_name(program) or 'this program'}`, the workers therefore average"
+            ' their gradients in every step, which sends more; use "auto", which compresses them as the link needs, or'
+            " an optimizer that updates the weights in place, such as AdamW"
+        ),
     )
     return synchronous_sgd, True
 
@@ -346,7 +349,7 @@ class GroupTransport:
         """Pass the steps that other processes still make, and average the models."""
         self._uneven.finish()
         with self.passes.time_communication():
-            warning = self.passes.meet_at_end()
+            self.passes.meet_at_end()
             all_save = self._compare_at_end()
             self.common.average(is_last=True)
             if self._teachers is not None:
@@ -357,8 +360,6 @@ class GroupTransport:
         for loop in self.loops:
             loop.stop()
         self._streams.close()
-        if warning:  # only now, since a filter may turn it into an error
-            self.processes.warn(warning)
         clock = self._script.clock
         self._script.uses.finish(all_save, clock.time if clock.is_used else self.loops[0].steps)
 

@@ -22,6 +22,7 @@ from typing import Any
 import safetensors.torch
 import torch
 
+from quorate.core.warning_kinds import Expense, Unresolved, WarningText
 from quorate.loops.script.hooks import replace_attributes
 
 _HOLDING: ContextVar[HeldSaves | None] = ContextVar("held_saves", default=None)
@@ -55,7 +56,7 @@ class HeldSaves:
         log: Shows a line.
     """
 
-    def __init__(self, warn: Callable[[str], None], log: Callable[[str], None]) -> None:
+    def __init__(self, warn: Callable[[WarningText], None], log: Callable[[str], None]) -> None:
         self._warn = warn
         self._log = log
         self._written: dict[Path, Path] = {}
@@ -102,11 +103,11 @@ class HeldSaves:
         for path in paths:
             self._release(path, keeps=True)
             if event != "os.remove":
-                self._warn(_RELEASED.format(path=path.name))
+                self._warn(Unresolved(_RELEASED.format(path=path.name)))
         deleted = _resolve(arguments[0]) if event == "os.remove" and not self._has_warned else None
         if deleted is not None and self._is_earlier(deleted):
             self._has_warned = True
-            self._warn(_DELETED.format(path=deleted.name))
+            self._warn(Expense(_DELETED.format(path=deleted.name)))
 
     def _release(self, path: Path, keeps: bool) -> None:
         written = self._written.pop(path)

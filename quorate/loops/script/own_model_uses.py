@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from quorate.core.log import print_event
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.loops.script.hooks import LoadHook, replace_module_method
 from quorate.loops.script.module_calls import NextCall
 
@@ -36,7 +37,7 @@ class OwnModelUses:
         warn: Shows a warning.
     """
 
-    def __init__(self, has_own_model: Callable[[], bool], warn: Callable[[str], None]) -> None:
+    def __init__(self, has_own_model: Callable[[], bool], warn: Callable[[WarningText], None]) -> None:
         self._has_own_model = has_own_model
         self._warn = warn
         self.before_use: Callable[[str], bool | None] = lambda kind: False
@@ -151,7 +152,7 @@ class OwnModelUses:
                     ". Each `state_dict()` or copy of the model counts as a save, such as that of a best model. If only"
                     " a moving average reads it, nothing needs to change"
                 )
-            self._warn(text)
+            self._warn(Unresolved(text))
 
     def report(self, may_resume: bool) -> None:
         """Report the uses since the last step, except for a file that `may_resume` exactly with those of the others."""
@@ -185,8 +186,10 @@ class OwnModelUses:
         if uses or self._evaluating:
             argument = "as `steps`" if steps is None else f"as `steps={steps}`"
             self._warn(
-                f"the script's last {'save' if SAVES in uses else 'validation'} came before the last average, so it"
-                f" lacks the final model; repeat it after the loop has ended, or give its length {argument}"
+                Unresolved(
+                    f"the script's last {'save' if SAVES in uses else 'validation'} came before the last average, so it"
+                    f" lacks the final model; repeat it after the loop has ended, or give its length {argument}"
+                )
             )
         elif self._has_checkpoints and not all_save:
             self._report([SAVES])

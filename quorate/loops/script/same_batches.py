@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core.torch_internals import get_calling_ddp, tree_leaves
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.checksums import compute_checksum
 from quorate.loops.script.hooks import Hook
 from quorate.loops.script.sharding import get_local
@@ -68,6 +69,8 @@ class FirstBatch:
         are_equal = len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found)
         if are_equal and remedy and everyone.node.rank == 0:
             warn_in_script(
-                f"all {len(found)} processes have computed the same first batch, so they duplicate each other's work;"
-                f" {remedy}"
+                Unresolved(
+                    f"all {len(found)} processes have computed the same first batch, so they duplicate each other's"
+                    f" work; {remedy}"
+                )
             )

@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader, Sampler
 
 from quorate.core.torch_internals import LoaderIterator, get_index_sampler, has_loaded_batches, list_inner_schedulers
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.reachable import list_reachable
 from quorate.loops.script_warnings import warn_in_script
 
@@ -44,8 +45,10 @@ def _find(base: type, is_wanted: Callable[[Any], bool], remedy: str) -> list[Any
                 found.append(each)
         except Exception as error:  # it may be any subclass, and half constructed
             warn_in_script(
-                f"the search for `{base.__name__}` objects leaves out a `{type(each).__name__}`, which has raised"
-                f" {error!r}; if the loop uses it, {remedy}"
+                Unresolved(
+                    f"the search for `{base.__name__}` objects leaves out a `{type(each).__name__}`, which has raised"
+                    f" {error!r}; if the loop uses it, {remedy}"
+                )
             )
     return found
 

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import count_writes, sum_magnitudes_of_each
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.sharding import get_local, is_sharded
 from quorate.loops.script_warnings import warn_in_script
 
@@ -244,4 +245,4 @@ class Writes:
             raise QuorateError(problem, remedy)
         if not self._has_warned:
             self._has_warned = True
-            warn_in_script(f"{problem}; {remedy}")
+            warn_in_script(Unresolved(f"{problem}; {remedy}"))

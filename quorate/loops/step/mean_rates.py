@@ -7,6 +7,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.parties.party import Party
 from quorate.loops.step.shared_rates import are_equal, describe_difference, follow_rates, read_rates
 
@@ -60,9 +61,11 @@ class MeanRates:
         if self._far_steps == _FAR_STEPS:
             its, common = describe_difference(self._own, self._common)
             self._party.warn(
-                f"this party trains at the mean of all parties' learning rates, {common}, though its script has set"
-                f" {its}. If that rate depends on the length of its loader, use `len(quorate.split_work(loader))`"
-                " within the `with`; if it depends on a metric, use the result of `quorate.pool_metrics`"
+                Unresolved(
+                    f"this party trains at the mean of all parties' learning rates, {common}, though its script has set"
+                    f" {its}. If that rate depends on the length of its loader, use `len(quorate.split_work(loader))`"
+                    " within the `with`; if it depends on a metric, use the result of `quorate.pool_metrics`"
+                )
             )
 
     def get(self) -> Sequence[float]:

@@ -28,6 +28,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.losses.steps import StepLoss
 from quorate.loops.losses.watch import LossWatch
 from quorate.loops.parties.batch_norm import CommonBatchNorm
@@ -167,7 +168,7 @@ class SharedGradients:
         if not obstacle or self._watch is None:
             return
         if self._watch.has_varied:
-            self._party.warn(obstacle)
+            self._party.warn(Unresolved(obstacle))
         elif not self._has_noted_obstacle and not self._number:
             self._party.log(obstacle)
         self._has_noted_obstacle = True

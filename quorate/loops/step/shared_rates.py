@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.host_copies import copy_to_host, mark_copies
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script_warnings import warn_in_script
 
 _ROUNDING = 1e-6  # processors may round a cosine differently
@@ -181,9 +182,11 @@ class SharedRates:
             self._has_warned = True
             its, common = describe_difference(rows[other], rows[0])
             warn_in_script(
-                f"rank {other} has the learning rate {its}, but rank 0 has {common}; all workers now follow rank 0,"
-                " though the others' scripts see their own rates. Give a scheduler the same metric, and load the same"
-                " checkpoint, on all processes"
+                Unresolved(
+                    f"rank {other} has the learning rate {its}, but rank 0 has {common}; all workers now follow rank"
+                    " 0, though the others' scripts see their own rates. Give a scheduler the same metric, and load"
+                    " the same checkpoint, on all processes"
+                )
             )
 
     def compare_queued(self, gathered: Sequence[Tensor], rank: int) -> None:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 
+from quorate.core.warning_kinds import WarningText
 from quorate.loops.parties.party import Party
 from quorate.loops.script.clock import Place
 from quorate.loops.step.boost import RateFactors
@@ -104,7 +105,7 @@ class Processes(Protocol):
     def read_own_seconds(self) -> float:
         """Return a time that stands still during exchanges; it may wait for a GPU."""
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: WarningText) -> None:
         """Show a warning that all processes have found, on the first one."""
 
     def log(self, text: str) -> None:

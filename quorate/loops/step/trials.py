@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
+from quorate.core.warning_kinds import SpeedLimit
 from quorate.loops.parties.party import Party
 from quorate.loops.step.boost import RateFactors
 from quorate.programs.scaling.optimizers import find_direct_share, find_momentum
@@ -49,14 +50,15 @@ class GainTrials:
         """Return the share of an optimizer's step that the next one repeats, with the momentum that is added."""
         return find_momentum(self.responses[number].momentum, self._direct_shares[number])
 
-    def explain_no_gain(self, otherwise: str = 'this program does not measure the gain; use "auto"') -> str:
+    def explain_no_gain(self, otherwise: str = 'this program does not measure the gain; use "auto"') -> SpeedLimit:
         """Return why the clock counts each step once; `otherwise` is the reason if it is no optimizer."""
         if self._may_be_adversaries:
-            return f"{_NO_GAIN}, since {_ADVERSARIES}"
+            return SpeedLimit(f"{_NO_GAIN}, since {_ADVERSARIES}")
         for name, response in zip(self._names, self.responses, strict=True):
             if response.obstacle:
-                return f"{_NO_GAIN}, since the optimizer `{name}` {response.obstacle}; use one such as AdamW"
-        return f"{_NO_GAIN}, since {otherwise}"
+                cause = f"the optimizer `{name}` {response.obstacle}"
+                return SpeedLimit(f"{_NO_GAIN}, since {cause}; use one such as AdamW")
+        return SpeedLimit(f"{_NO_GAIN}, since {otherwise}")
 
     def tell_of_added_momentum(self, party: Party) -> None:
         """Name the optimizers that get more momentum."""

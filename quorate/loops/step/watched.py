@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.parties.same_model import tell_of_outside_parameters
 from quorate.loops.script import distributed_checkpoints, search
 from quorate.loops.script.between_passes import BetweenPasses
@@ -230,14 +231,19 @@ class WatchedScript:
         for optimizer, behaviour in zip(self.optimizers, self.behaviours, strict=True):
             if behaviour.rounds_randomly and self._transport.extrapolates:
                 self._transport.processes.warn(
-                    f"the optimizer `{type(optimizer).__name__}` rounds stochastically, and outer momentum magnifies"
-                    ' that noise, so the model may be worse than one machine\'s; use "auto" or "local_sgd"'
+                    Unresolved(
+                        f"the optimizer `{type(optimizer).__name__}` rounds stochastically, and outer momentum"
+                        ' magnifies that noise, so the model may be worse than one machine\'s; use "auto" or'
+                        ' "local_sgd"'
+                    )
                 )
             if behaviour.failure:
                 self._transport.processes.warn(
-                    f"a trial of the optimizer `{type(optimizer).__name__}` has failed ({behaviour.failure}), so it is"
-                    " assumed to continue from averaged weights; if it keeps a copy of the weights, such as master"
-                    ' weights, use "synchronous_sgd" in a process group'
+                    Unresolved(
+                        f"a trial of the optimizer `{type(optimizer).__name__}` has failed ({behaviour.failure}), so"
+                        " it is assumed to continue from averaged weights; if it keeps a copy of the weights, such as"
+                        ' master weights, use "synchronous_sgd" in a process group'
+                    )
                 )
 
     def _get_trained(self, optimizer: int) -> Mapping[str, Tensor]:

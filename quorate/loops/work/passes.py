@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from quorate.core.errors import QuorateError
 from quorate.core.torchrun import count_local_ranks
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.loops.script.clock import Place
 from quorate.loops.step.transport import InStep, Transport
 from quorate.loops.step.watched import WatchedScript
@@ -290,7 +291,7 @@ class Passes:
         else:
             self.report.forecast(items.length * stride.steps // stride.items, EPOCH_TIME)
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: WarningText) -> None:
         """Warn once."""
         if text not in self._warned:
             self._warned.add(text)
@@ -301,7 +302,9 @@ class Passes:
         if has_begun:  # no step stands for the skipped ones yet
             self._weight.pending += (self._weight.value - 1) * (self._usual.steps if self._usual else 1)
         if position > (self._stride.items if self._stride else 1) and not steps:
-            self.warn("a pass of `quorate.split_work` has made no step; a validation needs its loader as it is")
+            self.warn(
+                Unresolved("a pass of `quorate.split_work` has made no step; a validation needs its loader as it is")
+            )
         elif length is not None and position < length:
             raise QuorateError(
                 f"the iterator has run out after the work of {position} of its {length} items. The workers need more"

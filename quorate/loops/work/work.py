@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.core.torch_internals import get_parameter_table, list_inner_schedulers
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.epoch_count import count_epochs
 from quorate.loops.script.same_data import is_split
 from quorate.loops.script.schedulers import Schedulers, ends_after
@@ -328,7 +329,7 @@ class Work:
         if self._knows_torchrun and not self._stretched and workers > 1 and self.passes.calls.follows_scheduler:
             for scheduler in self.passes.calls.schedulers:
                 if problem := _describe_wrong_length(scheduler, workers):
-                    self.passes.warn(problem)
+                    self.passes.warn(Unresolved(problem))
 
     def _is_cut_off(self) -> bool:
         """Return whether the loop has ended before its run, as after a time limit."""

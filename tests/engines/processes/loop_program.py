@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import warnings
+import io
 from collections.abc import Callable
+from contextlib import redirect_stderr
 
 import pytest
 import torch
@@ -142,10 +143,9 @@ def unequal(node: ProcessNode) -> None:
                 loss(model, node.rank, step).backward()
                 optimizer.step()
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with redirect_stderr(io.StringIO()) as printed:
         train()
-    assert ["rank 1 after 2, but rank 0 after 3" in str(each.message) for each in caught] == [True] * (not node.rank)
+    assert printed.getvalue().count("rank 1 after 2, but rank 0 after 3") == (not node.rank)
     assert not Replicas(node, node.device).find_different(list(model.parameters()))
 
 

@@ -12,29 +12,27 @@ from quorate.loops.work.pauses import Pauses
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.loops.group.ranks import ROUNDED, Point, average_every, make_program, run_workers
 
-LEFT = "have left the loop after different numbers of steps"
-
 
 @pytest.mark.parametrize(("steps", "expected"), [((1, 3), 2 + 2 * 1.5), ((3, 1), 2 + 2 * 0.5), ((0, 2), 2 * 1.5)])
-def test_averaged_gradients_end_as_with_the_join_of_ddp(steps, expected):
+def test_averaged_gradients_end_as_with_the_join_of_ddp(steps, expected, capsys):
     def script(worker):
         with worker.open():
             worker.step(steps[worker.rank])
         return worker.x
 
-    with pytest.warns(QuorateWarning, match=f"{LEFT}: rank {steps.index(min(steps))} after {min(steps)}") as caught:
-        assert run_workers(script) == [expected] * 2
-    assert len(caught) == 1
+    assert run_workers(script) == [expected] * 2
+    line = f"left the loop after different numbers of steps: rank {steps.index(min(steps))} after {min(steps)}"
+    assert capsys.readouterr().err.count(line) == 1
 
 
-def test_local_steps_end_with_the_mean_of_all_progress():
+def test_local_steps_end_with_the_mean_of_all_progress(capsys):
     def script(worker):
         with worker.open(average_every(2)):
             worker.step([1, 5, 2][worker.rank])
         return worker.x
 
-    with pytest.warns(QuorateWarning, match="rank 0 after 1, rank 2 after 2, but rank 1 after 5"):
-        assert run_workers(script, 3) == [pytest.approx((1 + 5 * 3 + 2 * 5) / 3)] * 3
+    assert run_workers(script, 3) == [pytest.approx((1 + 5 * 3 + 2 * 5) / 3)] * 3
+    assert "rank 0 after 1, rank 2 after 2, but rank 1 after 5" in capsys.readouterr().err
 
 
 def test_the_steps_of_two_optimizers_are_passed_in_the_order_of_the_script():
@@ -47,8 +45,7 @@ def test_the_steps_of_two_optimizers_are_passed_in_the_order_of_the_script():
                 first.step()
         return worker.x, worker.y
 
-    with pytest.warns(QuorateWarning, match=LEFT):
-        assert run_workers(script) == [(5, 5)] * 2
+    assert run_workers(script) == [(5, 5)] * 2
 
 
 def test_a_process_that_has_caught_up_has_the_weights_and_momentum_of_the_others(capsys):
@@ -79,8 +76,7 @@ def test_the_rate_and_buffers_are_those_of_a_process_that_trains():
                 worker.step()
         return worker.x, worker.model.count.item() > 10
 
-    with pytest.warns(QuorateWarning, match=LEFT):
-        assert run_workers(script) == [(2 + 14 * 1.5, True)] * 2
+    assert run_workers(script) == [(2 + 14 * 1.5, True)] * 2
 
 
 def test_the_best_weights_that_an_early_process_loads_do_not_disturb_the_others():
@@ -91,8 +87,7 @@ def test_the_best_weights_that_an_early_process_loads_do_not_disturb_the_others(
                 worker.load(x=-100.0)
         return worker.x
 
-    with pytest.warns(QuorateWarning, match=LEFT):
-        assert run_workers(script) == [2 + 2 * 1.5] * 2
+    assert run_workers(script) == [2 + 2 * 1.5] * 2
 
 
 def test_an_average_after_a_process_has_left_shows_the_common_model():
@@ -108,8 +103,7 @@ def test_an_average_after_a_process_has_left_shows_the_common_model():
                     loop.load_state_dict({})
         return worker.x
 
-    with pytest.warns(QuorateWarning, match=LEFT):
-        assert run_workers(script) == [3.5] * 2
+    assert run_workers(script) == [3.5] * 2
 
 
 def test_unequal_steps_are_refused_within_another_loop():

@@ -207,7 +207,7 @@ def test_changed_buffers_are_broadcast_without_a_call_of_the_model(method):
     assert run_workers(script) == [2, 2]
 
 
-def test_processes_end_with_one_model_if_only_one_optimizers_steps_differ():
+def test_processes_end_with_one_model_if_only_one_optimizers_steps_differ(capsys):
     def script(worker):
         optimizers = worker.make_two_optimizers()
         with worker.open(make_program(), optimizers):
@@ -217,6 +217,6 @@ def test_processes_end_with_one_model_if_only_one_optimizers_steps_differ():
                     each.step()
         return [each.tolist() for each in worker.model.parameters()]
 
-    with pytest.warns(QuorateWarning, match="rank 0 after 2 and 1, but rank 1 after 2"):
-        first, second = run_workers(script)
+    first, second = run_workers(script)
+    assert "rank 0 after 2 and 1, but rank 1 after 2" in capsys.readouterr().err
     assert first == second
