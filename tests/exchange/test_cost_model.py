@@ -101,7 +101,7 @@ def test_messages_of_varying_length_are_measured_on_a_normal_update(checked):
     cost = message_cost(Exchange(ErrorFeedback(SampledK(0.01))), 10e6, 4)
     assert not cost.exact
     assert cost.sent == pytest.approx(4 * 25_000 + index_coding.size(25_000, 2_500_000), rel=1 / 3)
-    assert any(line.startswith("a worker sends, about") for line in checked(codec=[{"name": "sampled_k"}]))
+    assert any(line.startswith("a worker sends, about") for line in checked(codec=[FEEDBACK, {"name": "sampled_k"}]))
 
 
 @pytest.mark.integration
