@@ -70,7 +70,7 @@ test: $(READY)
 
 test-all: test test-integration test-flower test-elastic test-release test-bounds
 
-# These tests wait for the processes that they start, so three share two cores. They include one of 14 parts of the
+# These tests wait for the processes that they start, so three share two cores. They include one of 24 parts of the
 # slow tests, which the commit chooses unless PART names it.
 test-integration: $(READY) $(VENV)/.openfhe
 	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier rest $(PART:%=--part %) $(FLOWER_TESTS:%=--ignore %)

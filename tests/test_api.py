@@ -85,7 +85,7 @@ def test_recipes_are_compared_and_swept_by_several_seeds(tmp_path, monkeypatch):
         quorate.compare(quorate.load(swept.rows[0].outcomes[0].folder), seeds=2)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_sweep_takes_components_as_objects(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     codecs = [Int8(), Fp16()]

@@ -26,7 +26,7 @@ def test_process(): pass
 @pytest.mark.engine_run
 def test_engine(): pass
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.parametrize("seed", range(200))
 def test_seeds(seed): pass
 @pytest.mark.promise
 @pytest.mark.parametrize("size", [1, pytest.param(1000, marks=pytest.mark.slow)])
@@ -59,15 +59,15 @@ def collect(folder, *words):
 
 @pytest.mark.processes
 def test_each_test_is_in_one_tier_and_each_slow_one_in_one_part(project):
-    slow = {f"seeds[{seed}]" for seed in range(100)}
+    slow = {f"seeds[{seed}]" for seed in range(200)}
     always = {"longer", "process", "promise[1]", "promise[1000]"}
     assert collect(project, "--tier", "quick") == {"quick", "engine", "gpu", "known"}
     assert collect(project, "--tier", "release") == slow
     third = {each for each in slow if tiers.find_part(f"test_a.py::test_{each}") == 3}
-    assert 0 < len(third) < 15
+    assert 0 < len(third) < 20
     assert collect(project, "--tier", "release", "--part", "3") == third
     assert collect(project, "--tier", "rest", "--part", "3") == always | third
-    assert {tiers.find_part(each) for each in slow} == set(range(1, 15))
+    assert {tiers.find_part(each) for each in slow} == set(range(1, 25))
 
 
 @pytest.mark.processes
@@ -75,7 +75,7 @@ def test_the_commit_chooses_the_part_and_the_run_says_how_to_repeat_it(project):
     git = ["git", "-c", "user.name=Test", "-c", "user.email=test@example.org"]
     subprocess.run([*git, "init", "--quiet"], cwd=project, check=True)
     subprocess.run([*git, "commit", "--quiet", "--allow-empty", "--message", "First"], cwd=project, check=True)
-    part = int(subprocess.check_output([*git, "rev-parse", "HEAD"], cwd=project), 16) % 14 + 1
+    part = int(subprocess.check_output([*git, "rev-parse", "HEAD"], cwd=project), 16) % 24 + 1
     _, out = run_pytest(project, "--tier", "rest", "-n", "1", "-v")
     assert f"make test-release PART={part}" in out
     assert {tiers.find_part(each) for each in re.findall(r"PASSED (\S+seeds\S+)", out)} == {part}

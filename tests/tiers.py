@@ -1,7 +1,7 @@
 """A pytest plugin that divides the tests into three tiers, and allows only the skips that `allowed_skips.toml` lists.
 
 `--tier quick` selects what `make test` runs: tests that take a fraction of a second, and those marked `engine_run`.
-`--tier rest` selects those marked `integration`, `processes` or `promise`, and one of 14 parts of those marked
+`--tier rest` selects those marked `integration`, `processes` or `promise`, and one of 24 parts of those marked
 `slow`. The commit chooses that part, unless `--part` names it. `--tier release` selects all slow tests, or one part.
 Tests marked `torchft` are in no tier, since they need another Python; `make test-elastic` runs them.
 """
@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 ALLOWED_SKIPS = Path(__file__).with_name("allowed_skips.toml")
-PARTS = 14
+PARTS = 24
 """The number of parts of the slow tests."""
 
 

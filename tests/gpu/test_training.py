@@ -21,6 +21,7 @@ def launch(module, gpus, folder, tiers=None):
     require_cases_pass(module, folder, package="gpu", ranks=gpus, tiers=tiers, PYTORCH_NVML_BASED_CUDA_CHECK="1")
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @in_tiers("ci", "release")
 def test_own_loops_train_on_three_gpus(tmp_path, tiers):

@@ -7,6 +7,7 @@ import pytest
 from tests.integrations.launch import require_cases_pass
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_on_three_processes(tmp_path):
     for package in ("lightning", "transformers", "accelerate"):

@@ -48,7 +48,7 @@ def test_the_container_gets_no_folder_in_which_a_site_keeps_keys_or_data(contain
 
 
 @pytest.mark.processes
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_files_of_the_container_are_enough_to_build_the_package(tmp_path, containerfile):
     for name in copied_into_the_container(containerfile):
         if (ROOT / name).is_dir():

@@ -88,7 +88,7 @@ def assert_cox(found, terms):
     assert found.pooled.measures["concordance"].value == pytest.approx(np.mean(pairs), abs=1e-6)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_formula_needs_only_its_own_columns(tmp_path):
     fit(tmp_path, {"formula": "died ~ age * ward + log(lab)"}, describe_by="sex")
     found = score(tmp_path, target="died")
@@ -166,7 +166,7 @@ def test_sites_with_rules_score_a_regression_after_one_approval(tmp_path, monkey
     assert_logistic(outcome.study.validations[0], "died ~ age + np.log(lab) + ward")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_study_of_a_plan_is_scored_without_the_plan(tmp_path):
     OLD.to_csv(tmp_path / "old.csv", index=False)
     plan = {"name": "deaths", "file": "old.csv", "outcomes": ["died"], "terms": ["sex", "ward", "log(lab)"]}

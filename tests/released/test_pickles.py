@@ -19,6 +19,7 @@ for path in sys.argv[1:]:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_pickles_load_in_a_script_that_does_not_import_quorate_and_give_the_same_outputs():
     paths = sorted(SAMPLES.glob("*.pt"))

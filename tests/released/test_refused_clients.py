@@ -118,6 +118,7 @@ def federation(tmp_path):
     found.stop("server")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [TABLE, DIGITS], ids=["before agreeing on columns", "before training"])
 def test_a_client_of_0_9_is_refused_and_takes_part_after_its_upgrade(federation, task):
     federation.write_recipe(RECIPE | {"task": task})
@@ -130,6 +131,7 @@ def test_a_client_of_0_9_is_refused_and_takes_part_after_its_upgrade(federation,
     assert run_folder.read(federation.folder / "run")["status"] == "finished"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [TABLE, DIGITS], ids=["before agreeing on columns", "before training"])
 def test_a_client_of_today_ends_at_a_server_of_0_9_and_takes_part_after_its_upgrade(federation, task):
     federation.write_recipe(RECIPE | {"task": task})
@@ -142,6 +144,7 @@ def test_a_client_of_today_ends_at_a_server_of_0_9_and_takes_part_after_its_upgr
     assert "rejected" not in federation.read_log("server")
 
 
+@pytest.mark.slow
 def test_a_private_client_spends_nothing_on_a_server_of_0_9(federation):
     federation.write_recipe(RECIPE | {"privacy": {"example_clip_norm": 1.0, "example_noise_multiplier": 1.0}})
     federation.serve(OLD, SERVE)
@@ -154,6 +157,7 @@ def test_a_private_client_spends_nothing_on_a_server_of_0_9(federation):
     assert (federation.folder / "north-home" / "privacy.jsonl").stat().st_size
 
 
+@pytest.mark.slow
 def test_a_site_keeps_its_home_while_only_it_or_only_its_server_is_upgraded(federation):
     def read_home():
         home = federation.folder / "north-home"

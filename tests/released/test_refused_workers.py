@@ -68,6 +68,7 @@ def read_refusal(environment, *words):
     return " ".join(done.stderr.split())
 
 
+@pytest.mark.slow
 def test_workers_of_0_9_are_refused_lose_nothing_and_continue_after_the_upgrade(script, tmp_path):
     expected = (
         f"it runs quorate 0.9 or earlier (protocol 1), but the server runs quorate {VERSION} (protocol 2): install the"
@@ -86,6 +87,7 @@ def test_workers_of_0_9_are_refused_lose_nothing_and_continue_after_the_upgrade(
     )
 
 
+@pytest.mark.slow
 def test_a_server_of_0_9_refuses_the_workers_of_today_at_once(tmp_path):
     with serve(make_environment("0.9"), tmp_path / "server.log"):
         for words in (PREPARE, [*TRAIN, "east.json"]):

@@ -54,6 +54,7 @@ def test_a_recipe_with_held_out_and_no_test_share_gives_the_loss_of_0_4(script):
     assert script.simulate("held_out", Path("again"))["loss"] == pytest.approx(EXPECTED["loss"]["held_out"], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_run_with_encrypted_proofs_has_the_checkpoint_layout_and_loss_of_0_4(script):
     """Its checkpoint is too large to keep, so the run first writes it again."""
     folder = Path("encrypted_proofs")
@@ -98,6 +99,7 @@ def test_a_sites_privacy_account_keeps_its_epsilon_and_is_charged_further(monkey
     assert Site(home).spent_epsilon().total > 1.3 * EXPECTED["spent"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_checkpoint_of_an_own_loop_is_resumed_to_the_bits_of_0_4(script):
     assert script.run_loop() == {"first": 3, "weights": EXPECTED["loop"]}

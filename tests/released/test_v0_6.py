@@ -104,6 +104,7 @@ def test_an_approval_covers_only_its_plan_until_it_is_withdrawn(script, samples,
     assert offer(3, recipe).state == "asked"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_further_study_of_an_approved_plan_asks_once_for_true_values(script):
     Queue(Path("queue")).submit(Path("recipes/second.toml"))
@@ -139,6 +140,7 @@ def test_a_stopped_fleet_exports_its_last_model_and_an_earlier_one(script, monke
         require_close(script.read_tensors(f"{state}.safetensors"), released[state]["model"], 1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_a_stopped_fleet_with_auto_goes_on_learning_with_the_secret_of_0_6(script):
@@ -147,6 +149,7 @@ def test_a_stopped_fleet_with_auto_goes_on_learning_with_the_secret_of_0_6(scrip
     assert last["loss"] < (released["first"]["loss"] + released["last"]["loss"]) / 2  # its rounds depend on timing
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_a_stopped_fleet_with_outer_momentum_is_resumed_to_the_model_of_0_6(script):

@@ -91,6 +91,7 @@ def test_a_loops_proof_is_accepted_only_with_its_frozen_weights(monkeypatch, cap
     assert "kept_weights" in "".join(capsys.readouterr())
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_further_study_of_a_plan_gets_true_values_and_metrics_without_asking(script):
     released = EXPECTED["second_study"]
@@ -114,6 +115,7 @@ def test_each_checkpoint_of_a_streaming_loop_is_resumed_to_the_model_of_0_7(scri
         assert resumed[form]["weights"] == pytest.approx(released["weights"], rel=0, abs=tolerance), form
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_each_checkpoint_with_a_clock_is_resumed_at_its_count_and_ends_well(script):
@@ -137,6 +139,7 @@ def test_a_stopped_fleet_exports_its_last_model(script, monkeypatch, name):
     require_close(script.read_tensors("model.safetensors"), EXPECTED["fleets"][name]["first"]["model"], 1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_a_stopped_fleet_with_a_clock_is_resumed_at_its_count_and_ends_well(script):
@@ -149,6 +152,7 @@ def test_a_stopped_fleet_with_a_clock_is_resumed_at_its_count_and_ends_well(scri
     assert last["loss"] < 2 * EXPECTED["fleets"]["fleet_clock"]["last"]["loss"]  # half of the untrained model's
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_a_stopped_fleet_with_different_data_goes_on_correcting_them(script):

@@ -73,6 +73,7 @@ def test_a_study_is_read_completely_with_what_its_curve_omits():
     assert study.survival[0].omission.startswith("Withheld at")
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_withheld_results_are_approved_and_a_repetition_gets_them(script):
     assert not read_study(Path("queue/runs/survival")).validations[0].pooled.measures
@@ -80,6 +81,7 @@ def test_withheld_results_are_approved_and_a_repetition_gets_them(script):
     assert measures["concordance"] == pytest.approx(EXPECTED["repeated_study"]["concordance"])
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 @pytest.mark.parametrize("processes", [2, 1], ids=["same shards", "fewer shards"])
@@ -143,6 +145,7 @@ def test_a_validated_model_is_exported_and_has_the_recorded_metrics(script, monk
     assert party_results.validate_jointly(weights) == pytest.approx(line["values"], abs=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_a_stopped_masked_run_of_parties_is_continued_to_its_end_and_keeps_its_best_model(script):
@@ -167,6 +170,7 @@ def test_a_stopped_masked_run_of_parties_is_continued_to_its_end_and_keeps_its_b
     assert {(epoch[0]["steps"], epoch[0]["batches"]) for epoch in epochs} == {(BATCHES, BATCHES)}
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_a_stopped_fleet_with_a_name_and_max_gain_is_resumed_at_its_count_and_keeps_its_limit(script):

@@ -106,6 +106,7 @@ def list_kills():
         yield pytest.param(2, moment, 200_000, marks=pytest.mark.slow)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(("rank", "moment", "width"), list(list_kills()))
 def test_killed_server_changes_neither_model_nor_evaluations_nor_checkpoints(rank, moment, width, tmp_path):
@@ -120,6 +121,7 @@ def test_killed_server_changes_neither_model_nor_evaluations_nor_checkpoints(ran
     assert checkpoint.steps(run / "checkpoints", 4)[-1] == STEPS
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_loss_of_all_copies_ends_the_run_which_resumes_with_all_servers(tmp_path):
     tables = make_tables()

@@ -182,6 +182,7 @@ def test_a_call_that_torchruns_processes_can_not_share_is_refused(monkeypatch, w
         runs.run(torch.nn.Linear(4, 2), (torch.randn(40, 4), torch.arange(40) % 2), workers=workers)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_each_run_of_a_script_under_torchrun_returns_its_result_on_all_ranks(tmp_path):
     as_torchrun("tests.runs.two_runs", 2, tmp_path, words=[[write_task(tmp_path, 4), tmp_path]] * 2)

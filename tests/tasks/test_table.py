@@ -114,7 +114,7 @@ def test_new_rows_use_the_column_kinds_of_the_training(folder):
     assert (found.key, found.keys[0], found.y) == ("id", "100000000000000001", None)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_predictions_do_not_depend_on_later_changes_to_the_training_table(folder, monkeypatch, capsys):
     monkeypatch.delenv("QUORATE_DATA", raising=False)
     (folder / "data" / "ward").mkdir(parents=True)

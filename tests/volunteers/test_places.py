@@ -75,7 +75,7 @@ def table(server, volunteers):
     return {row.name: (row.samples, row.reason or row.state) for row in rows}
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_credits_and_exclusions_survive_places_and_restarts(tmp_path):
     provisioning.init(tmp_path / "identities", hosts=["127.0.0.1:9"], port=9)
     provisioning.invite(tmp_path / "identities", "c0", tmp_path / "c0.json")

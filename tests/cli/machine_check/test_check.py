@@ -33,6 +33,7 @@ def require_no_names(folder):
     assert [each for each in own if each in text and len(each) != 2] == []  # two letters may be part of any word
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_two_nodes_are_timed_and_resume(tmp_path):
     output, report = check_nodes(tmp_path, nodes=2)

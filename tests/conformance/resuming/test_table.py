@@ -16,6 +16,7 @@ def sample(*words, every, is_slow=True):
     return pytest.param([*words, f"--every={stride}"], id=" ".join(words), marks=marks)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "words",

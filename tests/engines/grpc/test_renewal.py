@@ -97,7 +97,7 @@ async def test_a_certificate_that_ends_soon_is_renewed_over_the_connection(folde
                 server.authenticate_client(pem)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @in_a_loop
 async def test_a_client_outlives_its_first_certificate(folder):
     provisioning.invite(folder, "north", renew=True, days=4 / 86_400)

@@ -13,5 +13,6 @@ def test_parties_prepare_in_a_process_group(tmp_path):
     require_cases_pass("group_cases", tmp_path, package="loops.columns", ranks=3)
 
 
+@pytest.mark.slow
 def test_parties_prepare_through_a_server(tmp_path):
     require_cases_pass("federation_cases", tmp_path, package="loops.columns", ranks=1)

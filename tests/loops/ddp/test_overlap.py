@@ -15,6 +15,7 @@ def test_overlap_the_ddp_hook_and_distributed_loops_have_ddps_bits(tmp_path, sha
     assert printed.count("passed") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_kernels_that_read_gradients_in_place_change_no_bit(tmp_path):
     pytest.importorskip("numba", reason="needs `pip install -e '.[kernels]'`")

@@ -280,6 +280,7 @@ def test_any_other_recording_is_refused_before_its_first_step(world, order):
         world.run()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_masks_and_audits_on_real_processes(tmp_path, monkeypatch):
     monkeypatch.undo()

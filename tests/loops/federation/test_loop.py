@@ -18,17 +18,26 @@ EXACT = {"period": 4, "overlap": 0, "codec": "identity", "workers": 2}
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("module", ["loop_cases", "framework_cases", "fleet_cases", "spot_cases", "node_cases"])
+@pytest.mark.parametrize(
+    "module",
+    [
+        "loop_cases",
+        "framework_cases",
+        *(pytest.param(each, marks=pytest.mark.slow) for each in ("fleet_cases", "spot_cases", "node_cases")),
+    ],
+)
 def test_scripts_train_as_workers_of_a_federation(tmp_path, module):
     require_cases_pass(module, tmp_path, package="loops.federation", ranks=1)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @in_tiers("ci", "release")
 def test_each_process_of_a_sharded_node_keeps_and_encodes_its_shard(tmp_path, tiers):
     require_cases_pass("sharded_cases", tmp_path, package="loops.federation", ranks=1, tiers=tiers)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @in_tiers("quick", "rest")
 def test_real_processes_survive_failures(tmp_path, tiers):

@@ -10,6 +10,7 @@ from quorate.core.errors import QuorateError
 from tests.integrations.launch import require_cases_pass
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("ranks", [3, pytest.param(4, marks=pytest.mark.slow)])
 def test_in_a_process_group(tmp_path, ranks):

@@ -178,7 +178,7 @@ def test_a_layer_that_expects_the_time_first_is_refused_if_no_loader_shows_the_r
         watch.take(0)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_compiled_model_is_seen_through_and_a_compiled_loss_needs_its_denominator(model, start):
     watch = start(model)
     compute_loss(torch.compile(model, backend="aot_eager")).backward()

@@ -11,12 +11,9 @@ import pytest
 
 from tests.loops.privacy.histories import History
 
-pytestmark = [
-    pytest.mark.promise,
-    pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning", "ignore:Optimal order"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning", "ignore:Optimal order")
 # In 480, all parties restart while a round is due. In 682, a term crosses a new welcome.
-SEEDS = [pytest.param(n, marks=pytest.mark.integration) for n in (69, 480, 682)]
+SEEDS = [pytest.param(n, marks=pytest.mark.promise) for n in (69, 480, 682)]
 SEEDS += [pytest.param(n, marks=pytest.mark.slow) for n in range(40)]
 if "QUORATE_HISTORIES" in os.environ:
     SEEDS = range(*map(int, os.environ["QUORATE_HISTORIES"].split(":")))
@@ -47,8 +44,7 @@ def test_a_random_history_has_a_true_epsilon_and_keeps_its_paid_steps(monkeypatc
 @pytest.mark.parametrize(
     "event",
     [
-        "restart",
-        pytest.param("all", marks=pytest.mark.integration),
+        *(pytest.param(each, marks=pytest.mark.promise) for each in ("restart", "all")),
         *(pytest.param(each, marks=pytest.mark.slow) for each in ("parties", "server", "cut", "latecomer")),
     ],
 )

@@ -56,6 +56,7 @@ def test_nobody_pays_if_one_party_has_nothing_left(world):
     assert not any(map(list_steps, range(3)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [60, 2000])
 def test_a_latecomers_rows_leave_the_steps_as_long_as_they_were(world, rows):
     settings = {"batch": 750, "epochs": 4, "privacy": {"epsilon": 3}}
@@ -68,6 +69,7 @@ def test_a_latecomers_rows_leave_the_steps_as_long_as_they_were(world, rows):
     assert runs[0].model.weight.item() == pytest.approx(8, abs=0.4)
 
 
+@pytest.mark.slow
 def test_the_others_go_on_when_a_latecomers_budget_ends(world):
     start(world, epochs=4)
     spend_before(world.start(train, 3, at=0.3, epochs=4), 5.0)
@@ -78,6 +80,7 @@ def test_the_others_go_on_when_a_latecomers_budget_ends(world):
     assert len(list_steps(0)) == sum(bool(each.any()) for each in runs[0].gradients) == 12
 
 
+@pytest.mark.slow
 def test_a_restart_with_validations_costs_only_the_step_in_flight(world):
     def validate(run):
         quorate.pool_metrics(loss=0.5, samples=40)

@@ -101,10 +101,14 @@ EVENTS = {
 }
 
 
-@pytest.mark.promise
-@pytest.mark.integration
 @pytest.mark.parametrize("event", EVENTS)
-@pytest.mark.parametrize("delay", [0.05, pytest.param(0.1015, marks=pytest.mark.slow)], ids=["between", "within"])
+@pytest.mark.parametrize(
+    "delay",
+    [
+        pytest.param(0.05, marks=pytest.mark.promise, id="between"),
+        pytest.param(0.1015, marks=pytest.mark.slow, id="within"),
+    ],
+)
 def test_no_failure_lowers_the_noise_repeats_it_or_forgets_a_step(world, monkeypatch, event, delay):
     world.heard = []
     opened = watch_sums(monkeypatch)
@@ -215,7 +219,7 @@ def test_a_loop_that_is_longer_than_planned_stops_learning_at_its_epsilon(world)
     assert not any(each.any() for each in runs[0].gradients[6:])
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_second_run_has_only_what_the_first_has_left(world, monkeypatch):
     start(world)
     world.run()
@@ -230,7 +234,7 @@ def test_a_second_run_has_only_what_the_first_has_left(world, monkeypatch):
     assert any(re.search(r"has spent epsilon 1\.9\d* of 2", each) for each in machines[0].lines)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_small_batches_get_the_size_that_would_learn(world):
     start(world, data=make_rows(0, 400), batch=1, privacy={"epsilon": 3}, steps=12, epochs=1)
     with pytest.warns(QuorateWarning, match=r"a batch size of 1 is too small .* about \d+"):

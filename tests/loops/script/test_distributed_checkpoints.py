@@ -23,6 +23,7 @@ print([len(each.items) for each in plans])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_checkpointer_process_takes_both_moments_from_the_first_rank():
     adapt_saving()

@@ -21,7 +21,7 @@ from tests.privacy.leakage.memorized_task import (
 )
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_lira_finds_more_members_than_the_loss():
     parameters = trained(TRAINING.initial(), torch.arange(100))
     found = by_name(attacks(parameters, KNOWLEDGE, MEMBERS, OTHERS, Rand(1), shadows=32))

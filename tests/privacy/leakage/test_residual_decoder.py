@@ -16,7 +16,7 @@ def draw_pairs(count, seed, size=(8, 8)):
     return functional.adaptive_avg_pool2d(images, 4), images
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_recovers_images_that_it_has_not_seen():
     decode = train_residual_decoder(*draw_pairs(640, seed=0), Rand(0), epochs=5, width=8, lr=1e-2)
     maps, images = draw_pairs(50, seed=1)

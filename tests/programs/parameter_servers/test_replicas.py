@@ -132,7 +132,7 @@ def count_updates(workers):
     return training(Task(Sum, lambda outputs, targets: -outputs.mean(), data, data), workers)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [

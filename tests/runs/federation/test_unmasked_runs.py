@@ -12,7 +12,7 @@ from quorate.runs.recipe.private_defaults import with_private_defaults
 from tests.engines.federation_lab import create_identities, lab, recipe, run
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_earlier_clients_continue_and_a_new_one_has_to_agree(tmp_path):
     identities = create_identities(tmp_path, 3)
     unmasked = recipe(rounds="rounds = 8")

@@ -66,7 +66,7 @@ def test_a_regression_has_the_pooled_results_and_no_others(tmp_path):
     assert not list_figures(outcome)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_absolute_risks_are_pooled_only(tmp_path):
     recipe = make_study("Surv(days, died) ~ age", study={"risk_at": [300], "min_cell": 5})
     recipe["task"]["event"] = "yes"
@@ -76,7 +76,7 @@ def test_absolute_risks_are_pooled_only(tmp_path):
     assert not list_figures(outcome)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_study_finds_each_kind_of_fault_without_a_sites_figures(tmp_path):
     random = np.random.default_rng(0)
     numbers = ["larger", "smaller", "range", "constant", "sentinel", "missing", "selective", "leak"]

@@ -39,7 +39,7 @@ def train(folder, table, classes=2):
     return final_model.outputs(final, rows.x).softmax(dim=1).numpy()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [2, 3])
 def test_a_small_linear_table_gets_the_probabilities_of_the_regression(tmp_path, classes):
     random = np.random.default_rng(0)
@@ -53,7 +53,7 @@ def test_a_small_linear_table_gets_the_probabilities_of_the_regression(tmp_path,
     assert train(tmp_path, table, classes) == pytest.approx(expected, abs=0.01)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_an_interaction_of_two_parties_columns_is_learned(tmp_path):
     x = np.random.default_rng(0).normal(size=(600, 2)).round(3)
     y = (x[:, 0] * x[:, 1] > 0).astype(int)

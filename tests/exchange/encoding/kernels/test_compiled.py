@@ -38,7 +38,7 @@ def launches(tmp_path_factory):
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_every_kernel_compiles(launches):
     assert {each["kernel"] for each in launches} == KERNELS
     assert all(each["bytes"] > 1000 for each in launches)

@@ -93,7 +93,7 @@ def test_a_step_with_only_padding_has_no_gradient(world, masks, monkeypatch):
     torch.testing.assert_close(world.run()[0], train_joined(case))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @ALLOWS_WARNINGS  # the script can reach the server's model, which looks like its own moving average
 @pytest.mark.parametrize(("lengths", "keeps_sharing"), [((4, 4, 4), False), ((2, 4, 12), True)])
 def test_parties_with_alike_data_take_local_steps_only_if_their_denominators_are_similar(world, lengths, keeps_sharing):

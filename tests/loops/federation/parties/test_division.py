@@ -88,6 +88,7 @@ def require_one_machines_quality(runs):
     assert runs[0].loss == pytest.approx(train_alone().loss, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("budget", "bits"), [(48, [2]), pytest.param(2000, [2, 8], marks=SLOW), (1e5, [2, 32])])
 def test_auto_takes_one_machines_steps_with_the_bits_that_are_free(world, budget, bits):
     machines = start(world, budget=budget)
@@ -172,6 +173,7 @@ def test_a_script_that_counts_its_micro_batches_itself_is_divided(world):
     assert list_batches(runs, 20) == train_alone().steps[20].batches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("budget", "settings"), [(1, {}), pytest.param(8, {"secure_aggregation": True}, marks=SLOW)])
 def test_on_a_link_that_gains_nothing_each_worker_makes_one_machines_steps_in_its_time(world, budget, settings):
     start(world, budget=budget, **settings)
@@ -244,6 +246,7 @@ def change_terms(machine, change):
     machine.tamper = tamper
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
@@ -263,6 +266,7 @@ def test_the_server_leaves_a_wrong_message_out_of_the_mean(world, change, proble
     assert set(world.problems) == {(2, "fault", f"has sent {problem}, and is left out of a sum")}
 
 
+@pytest.mark.slow
 def test_the_server_refuses_a_format_that_is_larger_than_the_model(world):
     def enlarge(packet):
         coded = packet.header.coded.model_copy(update={"blocks": (1 << 40, 0, 0, 0)})
@@ -287,6 +291,7 @@ def test_wrong_bits_are_refused(program, settings, message):
         Settings.from_arguments(program, None, settings)
 
 
+@pytest.mark.slow
 def test_a_run_that_0_9_has_stored_with_a_divided_stream_goes_on_with_one_machines_steps(world):
     machines = start(world, budget=32, divide=False)
 

@@ -92,6 +92,7 @@ def test_with_masks_the_same_three_parties_must_always_have_rows(world, count, s
     assert [[each == 1 for each in results] for results in world.run()] == [list(map(bool, is_pooled))] * count
 
 
+@pytest.mark.slow
 @MASKS
 def test_a_validation_without_a_party_that_is_gone(world, monkeypatch, masks):
     server = CuriousServer(monkeypatch)
@@ -141,6 +142,7 @@ def test_all_get_the_pooled_result_when_the_server_restarts(world, masks, loop_o
     assert len(world.validations) == 3
 
 
+@pytest.mark.slow
 @MASKS
 @pytest.mark.parametrize("loop_over", ["epochs", "steps"])
 def test_a_restarted_party_repeats_the_validations_with_their_weights_and_keeps_its_best_file(world, masks, loop_over):
@@ -219,6 +221,7 @@ def test_a_restarted_party_without_split_work_joins_the_next_validation(world):
     assert [each.parties for each, _ in world.validations[:3]] == [3, 3, 3]
 
 
+@pytest.mark.slow
 def test_a_restarted_party_gets_no_result_that_it_would_take_for_the_best(world):
     losses = [0.5, 0.1, 0.4, 0.3, 0.05, 0.2]
 
@@ -247,6 +250,7 @@ def test_metrics_of_the_parties_own_models_are_refused(world, loop_over, is_pool
     assert have_all_numbers(validating) == is_pooled
 
 
+@pytest.mark.slow
 def test_weights_that_the_script_swaps_in_are_not_taken_for_the_servers_model(world):
     validating = Validating(world, 3)
 

@@ -32,6 +32,7 @@ def validate(machine, model, epoch):
     return pool_rows(*PARTS[machine.number], loss=1.0 + epoch, maximize="auc")
 
 
+@pytest.mark.slow
 @MASKS
 def test_all_parties_and_the_server_get_the_metrics_of_the_joined_rows(world, masks):
     start(world, validate, count=4, masks=masks, epochs=1)
@@ -42,6 +43,7 @@ def test_all_parties_and_the_server_get_the_metrics_of_the_joined_rows(world, ma
     assert (line["values"]["auc"], line["samples"], line["is_best"]) == (results[0]["auc"], 430, True)
 
 
+@pytest.mark.slow
 @MASKS
 @pytest.mark.parametrize("stage", [0, 3])
 @pytest.mark.parametrize("failing", ["server", "party"])
