@@ -265,6 +265,7 @@ def test_the_report_reads_folders_only():
         "quorate.core.terminal",
         "quorate.core.units",
         "quorate.core.version",
+        "quorate.core.warning_kinds",
         "quorate.statistics.results",
     )
     strange = [

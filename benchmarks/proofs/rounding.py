@@ -135,7 +135,16 @@ def train(case: Case, steps: int, out: Path) -> None:
     model = case.model()
     optimizer, data = case.optimizer(model.parameters()), load_task().train
     with record(
-        model, optimizer, data, steps=steps, batch=BATCH, out=out, signer=SIGNER, nonce=NONCE, every=case.every
+        model,
+        optimizer,
+        data,
+        steps=steps,
+        batch=BATCH,
+        out=out,
+        signer=SIGNER,
+        nonce=NONCE,
+        every=case.every,
+        initialize="trainable",
     ) as recording:
         for x, y in recording:
             segment, step = divmod(recording.step, case.every)

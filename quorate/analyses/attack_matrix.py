@@ -9,7 +9,6 @@ import hashlib
 import importlib
 import math
 import tomllib
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -25,7 +24,8 @@ from quorate.analyses.used_files import is_unchanged
 from quorate.attacks import Attack
 from quorate.attacks.backdoor import Backdoor
 from quorate.core import registry
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.warning_kinds import SpeedLimit, issue_warning
 from quorate.exchange.aggregators import configured_f, is_robust, max_byzantine
 from quorate.runs import final_model, run_folder
 from quorate.runs.recipe.recipe import Recipe, resolve
@@ -243,7 +243,7 @@ def run_cells(
             missing.append((cell, key))
     if old := sum(cell.key in store.lines for cell, _ in missing):
         text = f"{old} runs that an earlier version stored in `{folder}` are not reused: it did not record their code"
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+        issue_warning(SpeedLimit(text), stacklevel=2)
     recipes, compute = [cell.recipe for cell, _ in missing], partial(simulate_cell, data=data)
     for number, found, files in map_recorded(compute, recipes, [key for _, key in missing], processes):
         cell, key = missing[number]

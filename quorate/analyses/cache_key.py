@@ -45,10 +45,11 @@ from quorate.analyses.experiments import workers
 from quorate.analyses.object_digest import Unidentified, digest_object
 from quorate.analyses.used_files import digest_path, list_changed, record_files, remember_files, remember_loaded
 from quorate.core import global_generators, registry
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.library_files import PACKAGE, list_site_folders
 from quorate.core.user_modules import list_stale, track_inputs
 from quorate.core.version import VERSION
+from quorate.core.warning_kinds import SpeedLimit, Unresolved, issue_warning
 from quorate.runs.recipe import given, sizes
 from quorate.runs.recipe.builders import load_task
 from quorate.runs.recipe.recipe import Recipe
@@ -128,7 +129,7 @@ def compute_keys(recipes: Sequence[Recipe], data: Path | None, *more: Any, task:
         is_local = any(name.startswith(given.__name__) for name in setup.components)
         keys.append(CacheKey(digest, loaded, reason, None if is_local else setup))
     for reason in dict.fromkeys(key.unidentified for key in keys if key.unidentified):
-        warnings.warn(QuorateWarning(f"results are recomputed, and won't be cached: {reason}"), stacklevel=2)
+        issue_warning(SpeedLimit(f"results are recomputed, and won't be cached: {reason}"), stacklevel=2)
     return keys
 
 
@@ -279,7 +280,7 @@ def map_in_processes(
                 "runs are computed one by one in this process, because other processes load a different task: its"
                 " data may be drawn without a seed, or a variable of its module was changed after the import"
             )
-            warnings.warn(QuorateWarning(text), stacklevel=2)
+            issue_warning(SpeedLimit(text), stacklevel=2)
     for number in sorted(left):
         yield number, function(items[number])
     if changed := [path for task in dict.fromkeys(key.task for key in keys) for path in list_changed(task)]:
@@ -287,7 +288,7 @@ def map_in_processes(
             f"`{changed[0]}` has changed while the runs were computed, so they may have used different versions of it;"
             " if it is an input of the training, repeat the command"
         )
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+        issue_warning(Unresolved(text), stacklevel=2)
 
 
 def _call_if_same(function: Callable[[Any], Any], job: tuple[CacheKey, Any]) -> list[Any]:

@@ -2,28 +2,31 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import cast
 
-from quorate.core.errors import QuorateWarning
-from quorate.core.log import Problem
+from quorate.core.log import Notice, Problem
 from quorate.core.settings import DiagnosisSettings, StudySettings
+from quorate.core.warning_kinds import WarningText, issue_warning
 from quorate.runs import run_folder
 from quorate.runs.engines import Prepared
 from quorate.runs.engines.simulator import Simulator
+from quorate.runs.progress import write_line
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.run import simulate
 from quorate.runs.trackers.selection import use_trackers
 
 
 def warn_of_problem(note: str) -> None:
-    """Issue a note of a run as a warning if it is a `Problem`; an analysis does not repeat the others."""
-    if isinstance(note, Problem):
-        warnings.warn(QuorateWarning(str(note)), stacklevel=1)
+    """Issue a note of a run as a warning if it is a `Problem`, and print a `Notice`; drop the others."""
+    if isinstance(note, Notice):
+        write_line(note)
+    elif isinstance(note, Problem):
+        issue_warning(cast("WarningText", note))  # or an event, such as the failure of a client
 
 
 def prepare_simulation(recipe: Recipe, data: Path | None) -> Prepared:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -14,10 +13,11 @@ import typer
 from quorate.cli.federation_identity import Folder, require_installed
 from quorate.cli.options import Data, Json, Proxy, err_console
 from quorate.cli.predict import print_csv
-from quorate.core.errors import DataError, QuorateWarning, RunError
+from quorate.core.errors import DataError, RunError
 from quorate.core.files import to_json
 from quorate.core.log import format_log_line
 from quorate.core.terminal import escape_controls
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.serving.prediction_protocols import PredictionProtocol
 
 if TYPE_CHECKING:
@@ -203,7 +203,7 @@ def _load_offer(model: Path, data: Path | None, share_columns: bool) -> Offer:
         )
         if isinstance(final.task.read_rows, TableReader):
             text += "; with --share-columns, the client learns the encoding and can give its table"
-        warnings.warn(QuorateWarning(text), stacklevel=1)
+        issue_warning(Unresolved(text))
     return offer
 
 

@@ -37,6 +37,7 @@ from quorate.cli.options import (
 from quorate.core.errors import QuorateError, RecipeError, Stopped
 from quorate.core.log import print_event
 from quorate.core.single_run import single_run
+from quorate.core.warning_kinds import SpeedLimit
 
 
 def _with_resume_hint[**Given](command: Callable[Given, None]) -> Callable[Given, None]:
@@ -120,9 +121,9 @@ def run(
 
     problem = _describe_unconnected_launch()
     if problem is not None:  # no error, since each process may have been given a run of its own
-        log(
-            f"warning: {problem}\nhint: for one run on all of them, start `torchrun ... -m quorate run` on each machine"
-        )
+        hint = "for one run on all of them, start `torchrun ... -m quorate run` on each machine"
+        text = SpeedLimit(f"{problem}\nhint: {hint}")
+        log(f"warning: {text}")
     launched = engines.launcher_world_size()
     if simulate is not None and workers is not None:
         raise RecipeError("--simulate and --workers exclude each other", "give one of them")

@@ -241,7 +241,7 @@ class Cluster(StoredAsBefore):
 
 
 def find_missing_units(cluster: Cluster) -> list[str]:
-    """Return a warning for each rate or time that is so slow that its unit was probably forgotten."""
+    """Return a note for each rate or time that is so slow that its unit was probably forgotten."""
     found = []
     for machine in (cluster, *cluster.node):
         for key, example in (("uplink", "100 Mbit/s"), ("downlink", "100 Mbit/s")):

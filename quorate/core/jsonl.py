@@ -6,7 +6,6 @@ A crash or a full disk can leave a torn last line. It never hides or damages the
 from __future__ import annotations
 
 import json
-import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from math import isfinite
@@ -14,8 +13,9 @@ from os import SEEK_END
 from pathlib import Path
 from typing import Any
 
-from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.errors import DataError
 from quorate.core.files import to_json, write_atomically
+from quorate.core.warning_kinds import Expense, issue_warning
 
 _TAIL = 4096  # bytes that `read_tail` reads at first
 
@@ -54,7 +54,7 @@ def read_lines(path: Path, *, warn: bool = True) -> list[dict[str, Any]]:
     damaged = [number for number, text in enumerate(texts[:-1], 1) if lines[number - 1] is None and text.strip()]
     if damaged and warn:
         more = f", and {len(damaged) - 1} more" if len(damaged) > 1 else ""
-        warnings.warn(QuorateWarning(f"`{path}` is damaged: skipped line {damaged[0]}{more}"), stacklevel=2)
+        issue_warning(Expense(f"`{path}` is damaged: skipped line {damaged[0]}{more}"), stacklevel=2)
     return [line for line in lines if line is not None]
 
 

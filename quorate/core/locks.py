@@ -11,10 +11,11 @@ import fcntl
 import hashlib
 import os
 import tempfile
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from quorate.core.warning_kinds import Unresolved, issue_warning
 
 _UNSUPPORTED = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 
@@ -39,9 +40,10 @@ def lock_file(path: Path, *, shared: bool = False, wait: bool = True) -> Iterato
         except OSError as error:
             if error.errno not in _UNSUPPORTED:
                 raise
-            warnings.warn(
-                f"the file system of `{path.parent}` has no locks: don't use this folder on two machines at once",
-                RuntimeWarning,
+            issue_warning(
+                Unresolved(
+                    f"the file system of `{path.parent}` has no locks: don't use this folder on two machines at once"
+                ),
                 stacklevel=3,
             )
         else:

@@ -14,6 +14,12 @@ class Problem(str):
     __slots__ = ()
 
 
+class Notice(str):
+    """A harmless fact, such as a setting without an effect. It is no warning, but is always shown."""
+
+    __slots__ = ()
+
+
 def format_log_line(text: str) -> str:
     """Prefix a text with the local time and its level, INFO or WARNING; see `escape_line`."""
     level = "WARNING" if isinstance(text, Problem) else "INFO"

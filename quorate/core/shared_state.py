@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import math
 import os
-import warnings
 from collections.abc import Iterable, Mapping
 from functools import cache
 from pathlib import Path
@@ -18,9 +17,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.files import write_atomically
 from quorate.core.trees import Tree, leaves
+from quorate.core.warning_kinds import Expense, issue_warning
 
 Fingerprint = Mapping[str, list[float]]
 """For each finite tensor, the tolerated distance followed by a few random projections."""
@@ -78,7 +78,7 @@ def warn_if_different(fingerprints: Mapping[str, Fingerprint]) -> None:
         difference = _describe_difference(first, other)
         if difference is not None:
             text = f"{difference}, so the run can't be resumed. Commit and restore it as the worker's own state"
-            warnings.warn(QuorateWarning(text), stacklevel=2)
+            issue_warning(Expense(text), stacklevel=2)
             return
 
 

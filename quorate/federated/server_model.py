@@ -378,8 +378,12 @@ class ServerModel:
         if withholds_losses(find_privacy(self._uplink)):
             return math.nan
         if revealed is not None:
-            return revealed.loss
-        return sum(weight * reply.numbers["loss"] for weight, reply in zip(weights, replies, strict=True))
+            loss = revealed.loss
+        else:
+            loss = sum(weight * reply.numbers["loss"] for weight, reply in zip(weights, replies, strict=True))
+        if loss == 0 and self._training.own_code is not None:  # the training function returns no loss
+            return math.nan
+        return loss
 
     def _measure_replies(self, replies: Sequence[Reply]) -> dict[str, float]:
         """Return how many replies have a loss or a metric too large for a secure sum, and their `client_norm`."""

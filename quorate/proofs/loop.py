@@ -33,6 +33,7 @@ from quorate.core.keys import Signer
 from quorate.core.prng import Rand
 from quorate.core.release_rules import began_before
 from quorate.core.shared_models import is_shared
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.proofs.claim import Job, read_document
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.initial_weights import KeptWeights, reset_layers
@@ -78,7 +79,7 @@ class Loop:
         batch: samples per step.
         learning_rate: schedule of the optimizer's learning rates; torch's schedulers are not supported.
         initialize: "keep" starts from the model's weights. "trainable" keeps frozen parameters, and draws those that
-            the optimizer trains; so does None, but `record` then warns. A function draws or loads the weights itself,
+            the optimizer trains; so does None, which `record` refuses. A function draws or loads the weights itself,
             from torch's random state. The verifier's model must have the same kept weights.
         settings: further settings to agree on, as JSON values by name, e.g. {"loss": "cross_entropy"}.
 
@@ -126,10 +127,11 @@ class Loop:
         is_earlier = not version or began_before({"quorate": version}, 7)
         if not is_earlier or self._initialize is not None or self._kept is None or _KEPT in job.declared:
             return self
-        warnings.warn(
-            "this proof is of version 0.6 or earlier, which replaced frozen weights by random ones. To accept only"
-            ' proofs that keep them, pass initialize="trainable"',
-            QuorateWarning,
+        issue_warning(
+            Unresolved(
+                "this proof is of version 0.6 or earlier, which replaced frozen weights by random ones. To accept only"
+                ' proofs that keep them, pass initialize="trainable"'
+            ),
             stacklevel=2,
         )
         earlier = copy(self)
@@ -312,7 +314,8 @@ def record(
         compress: store most checkpoints as differences from others, which saves a fifth.
 
     Raises:
-        DataError: if the folder has another proof, a checkpoint can't be written, or the loop ends early.
+        DataError: if `initialize` is missing, the folder has another proof, a checkpoint can't be written, or the loop
+            ends early.
     """
     _require_own_steps(model)
     loop = Loop(
@@ -330,11 +333,10 @@ def record(
         begun = read_document(Path(out) / UNFINISHED, UnfinishedProof)
         loop = loop._for_release(begun.quorate, begun.job)
     elif initialize is None:  # nothing tells pretrained weights from new ones
-        warnings.warn(
-            "the proof draws the model's trainable weights anew from its seed. If they are pretrained, pass"
-            ' initialize="keep" here and to the verifier\'s `Loop`; otherwise pass initialize="trainable"',
-            QuorateWarning,
-            stacklevel=3,
+        raise DataError(
+            "`initialize` is missing: a proof must know whether to keep the model's weights, or to draw them anew",
+            'for pretrained weights, pass initialize="keep" here and to the verifier\'s `Loop`; otherwise pass'
+            ' initialize="trainable"',
         )
     recording = Recording(
         Path(out), make_job(loop, nonce, every), current_determinism(loop.device), disk_limit, compress

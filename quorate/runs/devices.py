@@ -9,7 +9,7 @@ from torch import Tensor
 
 from quorate.core.devices import count_gpus, describe_unused_gpu, resolve_device
 from quorate.core.errors import RecipeError
-from quorate.core.log import Problem
+from quorate.core.warning_kinds import SpeedLimit
 from quorate.runs.open_run import Log
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.gradient import Batch
@@ -22,7 +22,7 @@ _OWN_CODE = (
 )
 
 
-class UnusedDevice(Problem):
+class UnusedDevice(SpeedLimit):
     """A warning that a training run can't use the requested device."""
 
 
@@ -48,7 +48,11 @@ def choose_shared_device(recipe: Recipe, device: str | None, log: Log) -> str:
     if device == "mps":
         require_mps_support(recipe)
     if device is None and recipe.processes.device == "cuda" and not count_gpus():
-        log(Problem('computing on the CPU: the recipe has `device = "cuda"`, but PyTorch finds no GPU on this machine'))
+        log(
+            SpeedLimit(
+                'computing on the CPU: the recipe has `device = "cuda"`, but PyTorch finds no GPU on this machine'
+            )
+        )
         return "cpu"
     chosen = resolve_device(device or recipe.processes.device)
     require_tolerance(recipe, chosen)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -13,11 +12,12 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.files import write_atomically
 from quorate.core.log import Problem
 from quorate.core.metrics import higher_is_better, is_better, read_directions, to_mode
 from quorate.core.settings import EarlyStoppingSettings
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
@@ -87,13 +87,13 @@ def describe_selection(recipe: Recipe, training: PreparedTask) -> list[str]:
     settings = recipe.early_stopping
     every = recipe.record.evaluate
     if settings.metric is None:
-        return [Problem(_NO_METRIC)] if settings.model_fields_set else []
+        return [Unresolved(_NO_METRIC)] if settings.model_fields_set else []
     is_federated = recipe.plan(recipe.workers).federated
     steps = recipe.steps
     if not is_federated and (every == 0 or (steps is not None and every >= steps)):
-        return [Problem(_NEVER_EVALUATED)]
+        return [Unresolved(_NEVER_EVALUATED)]
     if find_selection_data(training.task) == "test":
-        return [Problem(_ON_TEST_DATA.format("the clients' test data" if is_federated else "the test data"))]
+        return [Unresolved(_ON_TEST_DATA.format("the clients' test data" if is_federated else "the test data"))]
     share = training.task.early_stopping.validation
     data = "the validation data" if share is None else f"a held-out {100 * share:g}% of each client's training data"
     return [f"early stopping selects the model by its {settings.metric.removeprefix('test_')} on {data}"]
@@ -144,7 +144,7 @@ def _continue_old_direction(settings: EarlyStoppingSettings, declared: Mapping[s
             else "that is wrong, so the best model is selected only among the evaluations from now on"
         )
         began = f"this run began with the assumption that {'higher' if assumed else 'lower'} `{name}` is better"
-        warnings.warn(f"{began}; {then}", QuorateWarning, stacklevel=2)
+        issue_warning(Unresolved(f"{began}; {then}"), stacklevel=2)
     return settings.model_copy(update={"mode": to_mode(assumed if known is None else known)})
 
 
@@ -190,7 +190,7 @@ class BestModel:
             self.parameters = load(path.read_bytes())["parameters"]
         except (OSError, SafetensorError, KeyError):
             lost = f"`{path}` is missing or damaged: the result is the best model that is evaluated from now on"
-            warnings.warn(lost, QuorateWarning, stacklevel=2)
+            issue_warning(Unresolved(lost), stacklevel=2)
             return
         self.step, self.value, self.since = int(saved["step"]), float(saved["value"]), int(saved["since"])
         self._saved = self.step

@@ -5,7 +5,6 @@ A run's folder holds the parameters by name, and the state of clients that have 
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, NamedTuple, cast
@@ -14,8 +13,9 @@ import torch
 from torch import Tensor
 
 from quorate.core.devices import find_device, move_model
-from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.errors import DataError
 from quorate.core.registry import short
+from quorate.core.warning_kinds import Expense, Unresolved, issue_warning
 from quorate.runs.model.exports import _example_inputs
 from quorate.runs.model.exports import to_pretrained as to_pretrained
 from quorate.runs.model.exports import to_safetensors as to_safetensors
@@ -67,7 +67,7 @@ def validate_inputs(final: Final, x: Tensor) -> Tensor:
         raise DataError("there are no inputs to predict from")
     if shapes == "unknown" and not is_usual:
         text = f"the inputs have another shape than {tuple(like.shape[1:])}, the only one known from the training"
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+        issue_warning(Unresolved(text), stacklevel=2)
     _warn_of_suspicious_inputs(x, like, final.largest)
     return x.to(like.dtype)
 
@@ -86,7 +86,7 @@ def _warn_of_suspicious_inputs(x: Tensor, like: Tensor, largest: Sequence[float]
             else ""
         )
     if text:
-        warnings.warn(QuorateWarning(text), stacklevel=3)
+        issue_warning(Unresolved(text), stacklevel=3)
 
 
 @torch.no_grad()
@@ -180,9 +180,10 @@ def collect_predictions(final: Final, pieces: Iterable[tuple[Any, Tensor | None]
     if len(first) < 2:
         return found._replace(measures=measures(final, *first[0]) if first else {})
     task = final.task
-    values, problems = measure_pieces({LOSS: task.loss, **task.metrics}, chain(first, known), task.test)
+    exact = not task.rules.before_0_10
+    values, problems = measure_pieces({LOSS: task.loss, **task.metrics}, chain(first, known), task.test, exact=exact)
     for name, problem in problems.items():
-        warnings.warn(QuorateWarning(f"`{name}` can't be measured: {problem}"), stacklevel=2)
+        issue_warning(Expense(f"`{name}` can't be measured: {problem}"), stacklevel=2)
     return found._replace(measures={"loss" if name == LOSS else name: value for name, value in values.items()})
 
 

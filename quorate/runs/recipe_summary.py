@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from quorate.core.cluster import find_missing_units
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.exchange.aggregators import aggregator_name, configured_f, is_robust
 from quorate.exchange.cost_model import describe_route
 from quorate.programs import Plan
@@ -50,8 +51,8 @@ def summary(recipe: Recipe) -> list[tuple[str, str]]:
         why = "all workers wait for one another; checkpoints are possible only then"
         lines.append(("barriers", f"every {plan.barrier} steps, {why}"))
     lines += _describe_layers(recipe)
-    for warning in (*_script_warnings(recipe), *find_missing_units(recipe.cluster)):
-        lines.append(("warning", warning))
+    lines += [("warning", each) for each in _script_warnings(recipe)]
+    lines += [("units", each) for each in find_missing_units(recipe.cluster)]
     lines += _describe_faults(recipe)
     if not plan.trains:
         return lines + workload.describe_topic(recipe, "readers")
@@ -134,7 +135,7 @@ def collective_name(recipe: Recipe) -> str:
     return str(recipe.tables[table]["name"])
 
 
-def _script_warnings(recipe: Recipe) -> list[str]:
+def _script_warnings(recipe: Recipe) -> list[WarningText]:
     """Return a warning if the task is a script that starts training when it is imported."""
     task = recipe.tables["task"]
     if not recipe.task_properties.imports_script or not str(task.get("file")).endswith(".py"):
@@ -148,7 +149,7 @@ def _script_warnings(recipe: Recipe) -> list[str]:
     if line is None:
         return []
     hint = 'put the training below `if __name__ == "__main__":`'
-    return [f"`{task['file']}` trains when it is imported, in line {line}: {hint}"]
+    return [Unresolved(f"`{task['file']}` trains when it is imported, in line {line}: {hint}")]
 
 
 def _describe_worker_weights(recipe: Recipe, federated: bool) -> str:

@@ -19,7 +19,6 @@ Programs add metrics of their own, such as the `period` between synchronisations
 from __future__ import annotations
 
 import time
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -31,11 +30,12 @@ from torch import Tensor
 
 from quorate.core import checkpoint, state_names, stop_signals
 from quorate.core.checkpoint import Checkpoint
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.jsonl import Metrics, read_lines, write_lines
 from quorate.core.layout import Layout, PartOfModel
 from quorate.core.settings import RecordSettings
 from quorate.core.trees import Tree, leaves, map_tree
+from quorate.core.warning_kinds import Expense, issue_warning
 from quorate.engines import NullRecorder
 from quorate.engines.trace import Trace
 from quorate.exchange import outlier_scores
@@ -442,7 +442,7 @@ class RunRecorder:
                     "no step was committed by all workers, so the run has no training loss and no checkpoint. Call"
                     " `node.commit` on every worker after each step"
                 )
-                warnings.warn(QuorateWarning(text), stacklevel=2)
+                issue_warning(Expense(text), stacklevel=2)
             untrained = self._training.untrained_state(parameters)
             run_folder.save_parameters(self._folder, parameters, self._training.layout, untrained)
         evaluated: dict[str, float] = {}

@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.core.settings import DiagnosisSettings, StudySettings
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.runs import run_folder
 from quorate.runs.engines.simulator import Simulator, _fit_to_cluster
 from quorate.runs.open_run import OpenRun
@@ -31,7 +32,7 @@ def find_missing_data(training: PreparedTask) -> str | None:
     return None
 
 
-def rehearse(prepared: PreparedRun) -> list[str]:
+def rehearse(prepared: PreparedRun) -> list[WarningText]:
     """Simulate a run of one step or round in a temporary folder, with its checkpoint and its final evaluation.
 
     The prepared task can't be used afterwards.
@@ -63,7 +64,7 @@ def rehearse(prepared: PreparedRun) -> list[str]:
     del not_measured["report"]
     if len(training.task.test):
         problems += [
-            f"after a trial step, `{name}` could not be evaluated: {why}" for name, why in not_measured.items()
+            Expense(f"after a trial step, `{name}` could not be evaluated: {why}") for name, why in not_measured.items()
         ]
     return problems
 

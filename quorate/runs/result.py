@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -12,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from quorate.core.errors import QuorateWarning, RunError
+from quorate.core.errors import RunError
 from quorate.core.jsonl import read_lines
 from quorate.core.log import print_event
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.runs import run_folder
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class Run:
             self._loaded[client] = loading.load_for_inputs(self.folder, client=client)
         rows = predictor.read_inputs(self._loaded[client], inputs)._replace(y=None)
         for note in rows.notes:
-            warnings.warn(QuorateWarning(note), stacklevel=2)
+            issue_warning(Unresolved(note), stacklevel=2)
         found = predictor.predict_rows(self._loaded[client], rows)
         table = predictor.as_table(rows, list(found.predictions[0]), found.outputs)
         return {name: list(column) for name, column in table.items()}

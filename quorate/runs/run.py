@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
@@ -10,15 +9,17 @@ from functools import cache, partial
 from inspect import isfunction
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from quorate.core.devices import check_options
-from quorate.core.errors import QuorateWarning, RecipeError, RunError
+from quorate.core.errors import RecipeError, RunError
+from quorate.core.log import Notice
 from quorate.core.memory import collecting_less_garbage, keep_freed_memory
 from quorate.core.registry import convert_value
 from quorate.core.settings import EarlyStoppingSettings
 from quorate.core.stop_signals import handle_signals
 from quorate.core.user_modules import track_imports
+from quorate.core.warning_kinds import Expense, WarningText, issue_warning
 from quorate.runs import engines, run_folder
 from quorate.runs.devices import suggest_gpu, with_settings
 from quorate.runs.engines import Engine, Prepared
@@ -247,10 +248,8 @@ def resume(
     folder = data or _optional_path(facts["data"])
     if run_folder.has_old_rules(facts) and facts.get("batching") == "vectorised":
         why = "this run began with version 0.1 or 0.2, whose vectorised simulations round differently than today's"
-        warnings.warn(
-            f"{why}: it continues, but the result may not be bit-identical to that version's",
-            QuorateWarning,
-            stacklevel=2,
+        issue_warning(
+            Expense(f"{why}: it continues, but the result may not be bit-identical to that version's"), stacklevel=2
         )
     hardware, tables = _configure_again(chosen, where, device, threads, log)
     if size is not None and size != facts["workers"]:
@@ -419,10 +418,10 @@ def run(
     show_once = cache(write_line)
 
     def log(text: str) -> None:
-        """Issue a `Problem` as a warning; print other notes once, unless the run comes from a recipe."""
+        """Issue a `Problem` as a warning; print other notes once, but of a run from a recipe only a `Notice`."""
         if isinstance(text, Problem):  # something that the user should change
-            warnings.warn(QuorateWarning(str(text)), stacklevel=2)
-        elif not isinstance(what, str | Path | Mapping):
+            issue_warning(cast("WarningText", text), stacklevel=2)  # or an event, such as the failure of a client
+        elif isinstance(text, Notice) or not isinstance(what, str | Path | Mapping):
             show_once(text)
 
     size = workers if workers is not None else simulate

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import replace
 
 import torch
 from torch import Tensor, nn
 
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
+from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.missing_gradients import find_marked
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan
@@ -53,7 +53,7 @@ def _require_lasting_merges(recipe: Recipe, training: Training, optimizer: Optim
 
 
 def _check_max_norm(recipe: Recipe, training: Training) -> None:
-    """Reject an embedding with `max_norm` if only gradients are exchanged; warn if the program does not declare it."""
+    """Reject an embedding with `max_norm` unless the program declares that it exchanges parameters."""
     plan = recipe.plan(recipe.workers)
     program = recipe.tables["program"]["name"]
     has_one_replica = training.size == 1 and not plan.federated
@@ -68,9 +68,17 @@ def _check_max_norm(recipe: Recipe, training: Training) -> None:
                 f"{problem}, and `{program}` exchanges only gradients",
                 "leave out `max_norm`, and limit all rows in `forward`: `weight.data.renorm_(2, 0, max_norm)`",
             )
-        warnings.warn(
-            f"{problem}, which is wrong if `{program}` exchanges only gradients; declare `sends_gradients` in its plan",
-            QuorateWarning,
+        if not recipe.rules.before_0_10:
+            raise RecipeError(
+                f"{problem}, which is wrong if `{program}` exchanges only gradients",
+                "leave out `max_norm`; or, if the workers exchange parameters, declare `sends_gradients=False` in the"
+                " program's `Plan`",
+            )
+        issue_warning(
+            Unresolved(
+                f"{problem}, which is wrong if `{program}` exchanges only gradients; declare"
+                " `sends_gradients` in its plan"
+            ),
             stacklevel=2,
         )
 

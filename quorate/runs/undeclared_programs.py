@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
 
-from quorate.core.errors import QuorateWarning, RunError
+from quorate.core.errors import RunError
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
@@ -32,7 +32,7 @@ def guard_shared_tensors(recipe: Recipe, size: int, training: PreparedTask) -> I
             "to save memory, simulated workers share the tensors that they restore and receive, so the program must"
             " not write to them. `check_aliasing = true` in [simulator] tests that, and `@with_plan` declares it"
         )
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+        issue_warning(Unresolved(text), stacklevel=2)
     before = training.initial().clone()
     yield is_affordable
     if not torch.allclose(before, training.initial(), rtol=0, atol=0, equal_nan=True):

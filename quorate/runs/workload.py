@@ -17,6 +17,7 @@ from torch import Tensor
 from quorate.core import registry, units
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, RunError, suggestion
+from quorate.core.warning_kinds import WarningText
 from quorate.runs.progress import Write, progress_bar, write_line
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
@@ -140,7 +141,7 @@ class Workload:
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         """Simulate the first step as a run does, to see whether it can begin; see `quorate.runs.forecast.check_run`."""
 
-    def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[str]:
+    def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[WarningText]:
         """Try the model on batches of sizes that the first step may not have, and return a warning for each failure."""
         return []
 

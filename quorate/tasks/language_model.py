@@ -24,6 +24,7 @@ from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.prng import Rand
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task, TaskProperties
+from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.data import CompactData
 from quorate.tasks.data.absent import AbsentData, require_wanted
 from quorate.tasks.data.held_out import split_indices
@@ -149,7 +150,8 @@ def language_model(
             raise RecipeError("adapters are for pretrained models", 'model = "distilbert/distilgpt2", for example')
         build: Callable[[], nn.Module] = partial(Gpt, layers, width, heads, length, dropout)
     else:
-        build = partial(PretrainedModel, model, length, lora, quantize=quantize)
+        is_old = get_split_options().before_0_10
+        build = partial(PretrainedModel, model, length, lora, quantize=quantize, may_drop_encoder=is_old)
     tokens = load_tokens(model)
     corpus, remarks = Corpus(tokens.size), Remarks()
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cached_property, partial
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 import torch
 from torch import Tensor, nn
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.global_generators import Drawn
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.core.memory import is_large
@@ -26,6 +25,7 @@ from quorate.core.model_draws import PassSeeding
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
 from quorate.core.torch_internals import AnyBatchNorm
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
@@ -195,6 +195,8 @@ class Gradient:
 
     waits_for_device = True
     """Whether a call returns only after the device has computed; it does, since it reads the loss."""
+    allows_late_buffers = False
+    """Whether training goes on after a buffer has begun to change, as in runs that began before version 0.10."""
 
     def __init__(
         self,
@@ -496,7 +498,7 @@ class Gradient:
         else:
             total, gradients = self._accumulate_weighted(parameters, batch, whole)
         if constants and self._probed and not self._is_isolated:
-            self._warn_of_changed_buffer(constants)
+            self._check_constant_buffers(constants)
         name = self._frozen.find_changed(frozen)
         if name is not None:
             raise TaskError(
@@ -506,17 +508,19 @@ class Gradient:
             )
         return total, [*gradients, *self._buffer_changes(parameters, batch)]
 
-    def _warn_of_changed_buffer(self, before: Sequence[Tensor]) -> None:
-        """Warn once if a buffer that was constant in the first pass has changed in a later one."""
+    def _check_constant_buffers(self, before: Sequence[Tensor]) -> None:
+        """Refuse a buffer that was constant in the first pass, and has changed in a later one."""
         name = self._constant_buffers.find_changed(before)
         if name is None:
             return
+        if not self.allows_late_buffers:
+            raise _irregular_buffer_error(name)
         self._constant_buffers = FrozenSamples({})
         text = (
             f"the model changes its buffer `{name.removeprefix('model.')}`, but did not in its first pass, so workers"
             " don't average it and no checkpoint holds it; change it in every forward pass in training mode"
         )
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+        issue_warning(Unresolved(text), stacklevel=2)
 
     def _accumulate_unweighted(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
         """Return the loss and gradients of a batch that needs normalisers only if a loss term has no labels in it."""

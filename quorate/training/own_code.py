@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import os
 import secrets
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -20,13 +19,13 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, suggestion
+from quorate.core.errors import QuorateError, RecipeError, suggestion
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.layout import Layout
-from quorate.core.log import Problem
 from quorate.core.prng import Rand
 from quorate.core.torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.trees import Tree
+from quorate.core.warning_kinds import Expense, Unresolved, WarningText, issue_warning
 from quorate.tasks import RECORDED, Data, Task
 from quorate.tasks.own_training import FIT_ARGUMENTS, OwnTrainingTask, list_arguments
 from quorate.training.gradient import Gradient, TaskError, describe_exception
@@ -37,19 +36,16 @@ from quorate.training.secret_randomness import REPEATABLE, randomize_generators
 from quorate.training.task_errors import _TaskDiverged, require_finite
 
 _PREFIX = "model."  # of the model's names in a layout
-_UNCHANGED = (
-    "the training function has left the model as it was; it must train the model that it receives, with an optimizer"
-    " that it builds from this model's parameters"
-)
+_UNCHANGED = "the training function has left the model as it was"
+_TRAIN_IT = "it must train the model that it receives, with an optimizer that it builds from this model's parameters"
 _TIMINGS = (
     *("epoch", "eval_runtime", "eval_samples_per_second", "eval_steps_per_second"),
     "eval_model_preparation_time",
 )
-_FIXED_SEED = (
+_FIXED_SEED = Unresolved(
     "the training function sets the same seed in each round, as `Trainer` does by default, so it draws the same batches"
     " again; give it the argument `seed`, and pass that on, as in `TrainingArguments(seed=seed)`"
 )
-_NO_LOSS = "the training function returns no loss, so the run records a training loss of 0"
 
 
 @dataclass(frozen=True)
@@ -123,7 +119,7 @@ class OwnCodeRunner:
         """
         self._is_secret = os.environ.get(REPEATABLE) != "1"
         if not self._is_secret:
-            log(Problem(f"{REPEATABLE}=1: whoever has the recipe can compute any noise that the task's own code adds"))
+            log(Expense(f"{REPEATABLE}=1: whoever has the recipe can compute any noise that the task's own code adds"))
 
     def fit(
         self, start: Tensor, positions: Tensor, state: Tree, client: int, round: int, seed: int
@@ -134,7 +130,7 @@ class OwnCodeRunner:
             The trained parameters (d,), the loss, and the client's new state.
 
         Raises:
-            TaskError: If the function fails, or leaves a model that can't be sent.
+            TaskError: If the function fails, trains nothing in the first round, or leaves a model that can't be sent.
         """
         code, test, kept = self._code, self._task.test, unpack_state(state)
         model, names = self._copy_model(start), list_arguments(code.fit, FIT_ARGUMENTS)
@@ -158,7 +154,10 @@ class OwnCodeRunner:
             parameters[-count:] = start[-count:]
         trained = self._gradient.layout.parameters.numel
         if torch.equal(parameters[:trained], start[:trained]):
-            self._warn_once(_UNCHANGED)
+            # Later, a model may have converged, or a rate may have fallen to 0.
+            if round == 0 and torch.equal(parameters, start) and not self._task.rules.before_0_10:
+                raise TaskError(f"{_UNCHANGED} in round 1", _TRAIN_IT)
+            self._warn_once(Unresolved(f"{_UNCHANGED}; {_TRAIN_IT}"))
         return parameters, loss, pack_state(kept)
 
     def evaluate(self, parameters: Tensor, data: Data, positions: Tensor | None = None) -> dict[str, float]:
@@ -191,7 +190,9 @@ class OwnCodeRunner:
             hint = 'return or log it; `client_metric` chooses between "loss" and "accuracy"'
             if needed != LOSS or not values or data is self._task.validation:
                 raise TaskError(problem, hint)
-            self._warn_once(f"{problem}; so clients can neither compare models nor stop early. For that, {hint}")
+            self._warn_once(
+                Unresolved(f"{problem}; so clients can neither compare models nor stop early. For that, {hint}")
+            )
         return values
 
     def _copy_model(self, parameters: Tensor) -> nn.Module:
@@ -210,13 +211,13 @@ class OwnCodeRunner:
             ) from error
 
     def _read_loss(self, returned: Any, model: nn.Module) -> float:
-        """Extract the loss from the training function's return value; warn and use 0 if there is none."""
+        """Extract the loss from the training function's return value; 0, which the server does not"
+        " record, if there is none."""
         if isinstance(returned, tuple):
             returned = getattr(returned, "training_loss", returned)  # of `Trainer.train`
         if isinstance(returned, Mapping):
             returned = returned.get("loss", returned.get("train_loss"))
         if returned is None or returned is model:
-            self._warn_once(_NO_LOSS)
             return 0.0
         if isinstance(returned, nn.Module):
             raise TaskError("the training function returns another model", "train the model that it receives, in place")
@@ -254,10 +255,10 @@ class OwnCodeRunner:
                 raise _TaskDiverged(f"the training function has left values in `{name}` that are not finite")
         return torch.cat(pieces)
 
-    def _warn_once(self, text: str) -> None:
+    def _warn_once(self, text: WarningText) -> None:
         if text not in self._warned:
             self._warned.add(text)
-            warnings.warn(QuorateWarning(text), stacklevel=2)
+            issue_warning(text, stacklevel=2)
 
 
 @contextmanager

@@ -123,6 +123,7 @@ class Training:
         self._initial = self.layout.flatten(objective)
         factor = self._buffer_factor if task.buffers.name == "first" else _BUFFER_FACTORS.get(task.buffers.name)
         self.gradient = Gradient(objective, self.layout, self.train, task.training, factor)
+        self.gradient.allows_late_buffers = task.rules.before_0_10
         self._of_task = self.gradient  # which a simulation of times replaces
         if task.trains_itself:  # and sets the model's mode
             from quorate.training.own_code import OwnCodeRunner
@@ -432,7 +433,8 @@ class Training:
             return self.own_code.evaluate(parameters, self.task.test), {}
         self.gradient.adopt(parameters)
         pieces = outputs_on(self.gradient.objective, self.task.test.batches(self.evaluation_batch), self.device)
-        return measure_pieces({LOSS: self.task.loss, **self.task.metrics}, pieces, self.task.test)
+        measures = {LOSS: self.task.loss, **self.task.metrics}
+        return measure_pieces(measures, pieces, self.task.test, exact=not self.task.rules.before_0_10)
 
     def validate(self, parameters: Tensor, name: str) -> float:
         """Compute one metric of parameters (d,) on the task's validation data.

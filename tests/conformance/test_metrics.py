@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import quorate
 from quorate.core.errors import QuorateWarning
+from quorate.core.release_rules import RULES_OF_0_9
 from quorate.federated.evaluation import ClientEvaluator
 from quorate.runs import final_model
 from quorate.runs.diagnosis import tested
@@ -267,9 +268,14 @@ def test_large_outputs_give_exact_values_or_a_reason(loss, large):
 
 
 @pytest.mark.parametrize("mean", [lambda o, y: (o - y).square().mean(), functional.mse_loss])
-def test_test_loss_averaged_over_batches_gives_a_warning(mean, large):
+def test_test_loss_that_may_be_no_mean_is_not_averaged_over_batches(mean, large):
+    task = Task(Scores, lambda o, y: mean(o, y).sqrt(), (FOUR, LABELS), (FOUR, LABELS))
+    made = training(task, size=1)
+    values, problems = made.measure(made.initial())
+    assert "test_loss" not in values
+    assert "declare its denominator" in problems["test_loss"]
     with pytest.warns(QuorateWarning, match="the test loss is a mean over batches"):
-        measure(Task(Scores, lambda o, y: mean(o, y).sqrt(), (FOUR, LABELS), (FOUR, LABELS)))
+        measure(replace(task, rules=RULES_OF_0_9))
 
 
 class Causal(Scores):

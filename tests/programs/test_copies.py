@@ -13,7 +13,7 @@ import quorate
 from quorate.analyses.advice.strategies import require_replaceable
 from quorate.analyses.privacy_audit.worker_views import PROGRAMS as AUDITED
 from quorate.core import registry
-from quorate.core.errors import QuorateWarning, RecipeError
+from quorate.core.errors import RecipeError
 from quorate.core.program_traits import get_traits
 from quorate.exchange.coding_time import encoding_seconds
 from quorate.loops.group.loop_state import RESUMABLE
@@ -136,13 +136,13 @@ def with_max_norm():
     return quorate.Task(lambda: nn.Embedding(4, 2, max_norm=1.0), nn.functional.cross_entropy, data, data)
 
 
-def test_max_norm_is_refused_for_a_copy_and_warned_of_for_an_undeclared_program():
+def test_max_norm_is_refused_for_a_copy_and_for_an_undeclared_program():
     task = {"name": f"{__name__}:with_max_norm"}
     copy = read(with_copy(make_recipe("synchronous_sgd", task=task), "program"))
     with pytest.raises(RecipeError, match="exchanges only gradients"):
         check_parameters(copy, copy.training(2, None))
     undeclared = read(make_recipe("synchronous_sgd", task=task, program=write_undeclared_program()))
-    with pytest.warns(QuorateWarning, match="declare `sends_gradients`"):
+    with pytest.raises(RecipeError, match="which is wrong if"):
         check_parameters(undeclared, undeclared.training(2, None))
 
 

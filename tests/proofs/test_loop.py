@@ -25,8 +25,6 @@ from quorate.tasks.data.samples import Samples
 from tests.conformance.trust_forms import Lora
 from tests.proofs.loops import BATCH, EVERY, NONCE, SIGNER, STEPS, data, loop, model, sgd, step, train
 
-pytestmark = pytest.mark.filterwarnings("ignore:the proof draws")
-
 
 def adam(parameters):
     return torch.optim.Adam(parameters, lr=0.01, amsgrad=True)
@@ -67,7 +65,7 @@ def test_a_dict_batch_reaches_the_step_as_keywords(targets):
 
 
 def test_weights_are_not_drawn_silently(tmp_path):
-    with pytest.warns(QuorateWarning, match='initialize="keep"'):
+    with pytest.raises(DataError, match="`initialize` is missing"):
         train(tmp_path, initialize=None)
 
 
@@ -79,9 +77,10 @@ def adapted(base=0.5, **more):
     return Loop(module, sgd(module.parameters()), data(), step, steps=2, batch=BATCH, **more)
 
 
-def record_adapted(out, **more):
+def record_adapted(out, initialize="trainable"):
     own = adapted()
-    with record(own.model, own.optimizer, data(), steps=2, batch=BATCH, out=out, signer=SIGNER, **more) as batches:
+    given = {"steps": 2, "batch": BATCH, "out": out, "signer": SIGNER, "initialize": initialize}
+    with record(own.model, own.optimizer, data(), **given) as batches:
         for x, y in batches:
             step(own.model, own.optimizer, x, y)
     return Proof(out, adapted())
@@ -137,7 +136,9 @@ def test_the_loop_uses_every_sample_once_per_epoch_and_restores_torch_s_random_s
     torch.manual_seed(5)
     expected = torch.rand(3)
     torch.manual_seed(5)
-    with record(module, optimizer, samples, steps=4, batch=BATCH, out=tmp_path / "p", signer=SIGNER) as recording:
+    with record(
+        module, optimizer, samples, steps=4, batch=BATCH, out=tmp_path / "p", signer=SIGNER, initialize="trainable"
+    ) as recording:
         for x, y in recording:
             seen += x[:, 0].tolist()
             step(module, optimizer, x, y)
@@ -147,7 +148,16 @@ def test_the_loop_uses_every_sample_once_per_epoch_and_restores_torch_s_random_s
 
 def test_a_loop_that_ends_early_gives_no_proof(tmp_path):
     module = model()
-    recording = record(module, sgd(module.parameters()), data(), steps=9, batch=BATCH, out=tmp_path, signer=SIGNER)
+    recording = record(
+        module,
+        sgd(module.parameters()),
+        data(),
+        steps=9,
+        batch=BATCH,
+        out=tmp_path,
+        signer=SIGNER,
+        initialize="trainable",
+    )
     next(iter(recording.__enter__()))
     with pytest.raises(DataError, match="the loop has ended after 0 of 9 steps"):
         recording.__exit__(None, None, None)
@@ -193,7 +203,9 @@ def gradients_dropped_last(module, optimizer, x, y):
 def test_memory_layout_and_earlier_gradients_have_no_effect(made, tmp_path):
     module, other, given = made(), strided() if made is strided else model(), {"steps": STEPS, "batch": BATCH}
     optimizer = adam(module.parameters())
-    with record(module, optimizer, data(), out=tmp_path / "proof", signer=SIGNER, every=EVERY, **given) as recording:
+    with record(
+        module, optimizer, data(), out=tmp_path / "proof", signer=SIGNER, every=EVERY, initialize="trainable", **given
+    ) as recording:
         for x, y in recording:
             gradients_dropped_last(module, optimizer, x, y)
     agreed = Loop(other, adam(other.parameters()), data(), gradients_dropped_last, **given)
@@ -264,7 +276,7 @@ def test_a_proof_of_an_earlier_release_is_resumed_answered_and_disputed_by_its_r
     settings = {"steps": 2, "batch": BATCH, "out": out, "signer": SIGNER, "initialize": reset_weights}
     with pytest.raises(DataError, match="after 0 of 2"), record(own.model, own.optimizer, data(), **settings):
         pass
-    proof = record_adapted(out)
+    proof = record_adapted(out, initialize=None)
     assert not claim_errors(proof.claim, adapted(), "", None)
     respond(proof, Challenge(claim=proof.claim.id, parts=[0]), tmp_path / "answer")
     assert settle(Prover(out, adapted()), Prover(out, adapted()), adapted()).step is None

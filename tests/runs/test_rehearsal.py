@@ -109,6 +109,6 @@ def test_result_names_the_error_of_a_client_that_the_run_has_survived(tmp_path):
         (STEPS, {"learning_rate": {"name": "steps", "at": [500]}}, "[learning_rate]"),
     ],
 )
-def test_check_warns_of_a_setting_that_another_makes_idle(program, tables, setting, tmp_path):
+def test_check_names_a_setting_that_another_makes_idle(program, tables, setting, tmp_path):
     lines = summary(make_recipe(tmp_path, program, {}, **tables))
-    assert [label for label, text in lines if text.startswith(f"{setting} has no effect")] == ["warning"]
+    assert [label for label, text in lines if text.startswith(f"{setting} has no effect")] == ["settings"]

@@ -43,7 +43,6 @@ def trained(out, name, steps=6, **record):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.filterwarnings("ignore:`histogram` in .record. has no effect")
 def test_recording_changes_no_bit_and_the_last_point_is_of_the_result(name, tmp_path):
     quiet = trained(tmp_path / "quiet", name, evaluate=0, checkpoint=0)
     busy = trained(tmp_path / "busy", name, metrics=1, evaluate=1, checkpoint=2, histogram=1)

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import torch
 from hypothesis import given, settings
@@ -9,6 +11,7 @@ from torch.nn import functional
 
 from quorate.core.errors import QuorateWarning
 from quorate.core.prng import Rand
+from quorate.core.release_rules import RULES_OF_0_9
 from quorate.tasks.partitions.iid import iid
 from quorate.training.gradient import Batch, TaskError
 from quorate.training.optimizer import Optimizer
@@ -146,7 +149,7 @@ def test_batch_normalisation_of_vectors_needs_two_samples():
     assert training(classes()).smallest_batch == 1
 
 
-def test_a_buffer_that_changes_later_is_reported():
+def test_a_buffer_that_changes_later_is_refused():
     class Late(nn.Linear):
         def __init__(self):
             super().__init__(6, 3)
@@ -159,6 +162,10 @@ def test_a_buffer_that_changes_later_is_reported():
             return super().forward(x)
 
     prepared = training(classes(Late))
+    prepared.gradient(prepared.initial(), prepared.batch(0, 0, 4))
+    with pytest.raises(TaskError, match="changes its buffer `calls` on some batches only"):
+        prepared.gradient(prepared.initial(), prepared.batch(0, 1, 4))
+    prepared = training(replace(classes(Late), rules=RULES_OF_0_9))
     prepared.gradient(prepared.initial(), prepared.batch(0, 0, 4))
     with pytest.warns(QuorateWarning, match="changes its buffer `calls`, but did not in its first pass"):
         prepared.gradient(prepared.initial(), prepared.batch(0, 1, 4))

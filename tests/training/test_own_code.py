@@ -12,8 +12,9 @@ import torch
 from torch import nn
 from torch.utils.data import ChainDataset, DataLoader, SubsetRandomSampler, TensorDataset, WeightedRandomSampler
 
-from quorate import own_training
+from quorate import own_training, simulate
 from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.jsonl import read_lines
 from quorate.core.prng import Rand
 from quorate.core.settings import BufferSettings
 from quorate.core.trees import flatten, nest
@@ -108,8 +109,7 @@ def test_a_model_that_cannot_be_sent_is_an_error(change, says):
 def test_the_function_returns_a_loss_a_dict_or_nothing():
     for returned in (2, np.float32(2), torch.tensor([2.0], requires_grad=True), {"loss": 2.0, "name": "a"}):
         assert run_round(lambda *_: None, returned=returned)[1] == 2
-    with pytest.warns(QuorateWarning, match="returns no loss"):
-        assert run_round(lambda *_: None, returned=None)[1] == 0
+    assert run_round(lambda *_: None, returned=None)[1] == 0
     for returned, says in (([1.0], "one number"), (float("nan"), "not finite"), (nn.ReLU(), "another model")):
         with pytest.raises(QuorateError, match=says):
             run_round(lambda *_: None, returned=returned)
@@ -127,7 +127,7 @@ def test_calls_are_seeded_and_leave_neither_the_process_nor_the_model_changed():
     training = Training(own_training(Adapted(), fit, (X, Y)), iid, 1, Rand(0))
     before = torch.get_rng_state().tolist(), np.random.get_state()[1].tolist(), random.getstate()
     with pytest.warns(QuorateWarning, match="left the model as it was"):
-        _ = [training.own_code.fit(training.initial(), Y, {}, 0, 0, 7) for _ in range(2)]
+        _ = [training.own_code.fit(training.initial(), Y, {}, 0, 1, 7) for _ in range(2)]
     first = torch.rand((), generator=torch.Generator().manual_seed(7)).item()
     assert drawn == [(first, np.random.RandomState(7).rand(), random.Random(7).random(), 7, False)] * 2
     assert before == (torch.get_rng_state().tolist(), np.random.get_state()[1].tolist(), random.getstate())
@@ -213,6 +213,23 @@ def test_an_evaluation_needs_no_loss():
     training = Training(task, iid, 1, Rand(0))
     with pytest.warns(QuorateWarning, match="neither compare models nor stop early"):
         assert training.own_code.evaluate(training.initial(), task.test) == {"dice": 0.5}
+
+
+def test_a_function_that_trains_nothing_in_the_first_round_is_refused():
+    training = Training(own_training(Adapted, lambda model, data: 1.0, (X, Y)), iid, 1, Rand(0))
+    with pytest.raises(QuorateError, match="left the model as it was in round 1"):
+        training.own_code.fit(training.initial(), Y, {}, 0, 0, 7)
+
+
+@pytest.mark.integration
+def test_a_run_records_no_training_loss_if_the_function_returns_none(tmp_path):
+    def fit(model, data):
+        model.adapter.weight.data += 1
+
+    done = simulate(own_training(Adapted, fit, (X, Y)), 2, rounds=2, out=tmp_path / "run")
+    lines = read_lines(done.folder / "metrics.jsonl")
+    assert lines
+    assert {line.get("loss") for line in lines} == {None}
 
 
 def test_the_same_seed_in_each_round_is_reported():

@@ -7,7 +7,6 @@ its cost exceeds the best by a margin. A lucky seed can halve a cost, so the win
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
@@ -28,10 +27,11 @@ from quorate.analyses.advice.strategies import (
     single_machine_strategy,
 )
 from quorate.analyses.advice.trial import simulate
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.metrics import read_directions
 from quorate.core.settings import EarlyStoppingSettings, StudySettings
 from quorate.runs.engines.simulator import _resolve_epochs
+from quorate.runs.progress import write_line
 from quorate.runs.recipe.builders import VALIDATION, VALIDATION_SHARE
 from quorate.runs.recipe.recipe import Recipe
 
@@ -153,8 +153,7 @@ def advise(
     require_objective(least, recipe.cluster)
     recipe = replace(recipe, study=StudySettings())  # only the training of all rows is simulated
     if recipe.early_stopping.metric is not None:
-        text = "[early_stopping] is not used, nor written to the advised recipe: the target ends each training instead"
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+        write_line("[early_stopping] is not used, nor written to the advised recipe: the target ends each training")
     recipe = replace(recipe, early_stopping=EarlyStoppingSettings())
     trainings = Trainings(data)
     training = trainings.get_or_build(recipe)

@@ -25,6 +25,7 @@ from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.core.files import WriteError
 from quorate.core.jsonl import read_lines
 from quorate.core.locks import lock_file
+from quorate.core.warning_kinds import SpeedLimit, issue_warning
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import Recipe, parse
 from quorate.runs.trackers.selection import send_run, use_trackers
@@ -162,7 +163,7 @@ def _warn_of_old_trials(names: set[str]) -> None:
             " reused: that version did not record all code and data of a run, and results have changed since. They are"
             " left as they are, and `quorate report` and `quorate resume` still open them"
         )
-        warnings.warn(QuorateWarning(text), stacklevel=3)
+        issue_warning(SpeedLimit(text), stacklevel=3)
 
 
 def _is_done(folder: Path) -> bool:

@@ -25,11 +25,11 @@ from quorate.analyses.privacy_audit.split_views import SplitRun
 from quorate.analyses.privacy_audit.worker_views import PROGRAMS, record_worker_views
 from quorate.analyses.runs import prepare_simulation, warn_of_problem
 from quorate.core.errors import RecipeError
-from quorate.core.log import Problem
 from quorate.core.memory import collecting_less_garbage
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaf
+from quorate.core.warning_kinds import SpeedLimit, Unresolved
 from quorate.engines import NullRecorder
 from quorate.engines.local_training.trainer import CohortTrainer
 from quorate.exchange.exchange import Exchange
@@ -147,7 +147,7 @@ def _prepare(recipe: Recipe, data: Path | None) -> tuple[Recipe, Training]:
             f"audits support federations, and the programs {others}",
         )
     if recipe.processes.device != "cpu":
-        warn_of_problem(Problem("`device` in [processes] is not used: an audit computes on the CPU"))
+        warn_of_problem(SpeedLimit("`device` in [processes] is not used: an audit computes on the CPU"))
     recipe, training, _ = prepare_simulation(recipe, data)
     if not isinstance(training, Training):
         raise RecipeError(
@@ -187,7 +187,7 @@ def _load_true_samples(training: Training) -> bool:
         training.task = replace(task, train=train, test=test)
         return True
     warn_of_problem(
-        Problem(
+        Unresolved(
             "the inputs don't fit into one tensor of 1 GiB, so the audit infers no attributes. It reconstructs real"
             " numbers only if all inputs are such, and have fixed shapes"
         )

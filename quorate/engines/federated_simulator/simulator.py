@@ -7,7 +7,6 @@ The local training of all busy clients is computed as one batch when the first o
 from __future__ import annotations
 
 import contextlib
-import warnings
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from math import inf
 from typing import Any
@@ -16,10 +15,11 @@ import torch
 from torch import Tensor
 
 from quorate.core.cluster import Cluster, values_by_machine
-from quorate.core.errors import Diverged, QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.core.errors import Diverged, QuorateError, RecipeError, RunError
 from quorate.core.prng import Rand
 from quorate.core.torch_internals import count_writes
 from quorate.core.trees import Tree, branch, leaf, leaves
+from quorate.core.warning_kinds import Expense, issue_warning
 from quorate.engines import NullRecorder, Recorder
 from quorate.engines.aliasing_switch import always_checks_aliasing
 from quorate.engines.federated_simulator.availability import ClientAvailability
@@ -335,7 +335,7 @@ class FederationSimulator:
             f" {len(requests.requests)} updates in flight are discarded, so the result will not be bit-identical to an"
             " uninterrupted run"
         )
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+        issue_warning(Expense(text), stacklevel=2)
         self.end_training()
 
     def commit(

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from quorate.core.errors import DataError
-from quorate.core.log import Problem
 from quorate.core.release_rules import ReleaseRules
+from quorate.core.warning_kinds import Unresolved
 from quorate.engines.grpc.admission import columns_problem
 from quorate.engines.grpc.connection import OtherRules, read_message
 from quorate.engines.grpc.protocol import COMPARES, Compared, DataDescription, Hello, Refusal, RunRules, Welcome
@@ -81,5 +81,7 @@ def report_differences(found: Sequence[Difference], whose: str, log: Callable[[s
         raise DataError(f"this client's data don't fit {whose}: {problems}", hint)
     for each in found:
         log(
-            Problem(f"this client's data may not fit {whose}: {each.problem}; {each.hint}, unless the data are correct")
+            Unresolved(
+                f"this client's data may not fit {whose}: {each.problem}; {each.hint}, unless the data are correct"
+            )
         )

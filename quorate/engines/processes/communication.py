@@ -11,7 +11,6 @@ deadlock. Those messages go through host memory and gloo.
 from __future__ import annotations
 
 import time
-import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -24,10 +23,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.distributed_c10d import Store
 
-from quorate.core.errors import QuorateError, QuorateWarning, RunError
+from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import no_such_rank
 from quorate.core.messages import Message, Ragged, as_ragged, size_in_bytes, validate_ragged
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
+from quorate.core.warning_kinds import SpeedLimit, issue_warning
 from quorate.engines import PeerError, make_stop_error
 from quorate.engines.processes import one_machine
 from quorate.engines.processes.coroutines import OrderedCompletion, Work, completed_work
@@ -526,11 +526,12 @@ class Communication:
             except (OSError, RuntimeError) as error:
                 raise self._worker.failure(what, *self._worker.progress, start, error, self._members) from error
             if self._hop_errors and self.rank == 0:
-                warnings.warn(
-                    f"the processes can't open TCP connections of their own: {'; '.join(self._hop_errors)}. Their"
-                    " changes go through the process group instead, which is slower; GLOO_SOCKET_IFNAME chooses the"
-                    " network interface",
-                    QuorateWarning,
+                issue_warning(
+                    SpeedLimit(
+                        f"the processes can't open TCP connections of their own: {'; '.join(self._hop_errors)}. Their"
+                        " changes go through the process group instead, which is slower; GLOO_SOCKET_IFNAME chooses the"
+                        " network interface"
+                    ),
                     stacklevel=2,
                 )
         return not self._hop_errors

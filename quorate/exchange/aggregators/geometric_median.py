@@ -11,7 +11,6 @@ than 1e-12 of the sum.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -21,9 +20,9 @@ from typing import Annotated
 import torch
 from torch import Tensor
 
-from quorate.core.errors import QuorateWarning
 from quorate.core.messages import Visibility
 from quorate.core.registry import ADDED
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.exchange.aggregators import given, needs, withstands
 from quorate.exchange.aggregators.common.cache_blocks import one_thread
 from quorate.exchange.aggregators.common.distances import NEAR, Geometry, geometry, recenter_geometry, weighted_sum
@@ -72,7 +71,7 @@ def geometric_median(
             f"geometric_median has `per_tensor`, but takes one median of {updates.shape[1]:,} entries: they are running"
             " statistics, or the program does not say which tensors they belong to"
         )
-        warnings.warn(QuorateWarning(message), stacklevel=2)
+        issue_warning(Unresolved(message), stacklevel=2)
     found = center_at_medoid(updates, geometry(geometric_median, updates, weights, f))
     with one_thread():
         shares = weights_of_median(found)

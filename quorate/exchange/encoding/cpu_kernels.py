@@ -6,7 +6,6 @@ step load it; after that, all codecs of the process use it.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from functools import cache
 from importlib import import_module
@@ -18,8 +17,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from quorate.core.errors import QuorateWarning
 from quorate.core.messages import Message
+from quorate.core.warning_kinds import SpeedLimit, issue_warning
 from quorate.exchange.encoding.segments import Segments, read_blocks
 
 LARGE = 1 << 20
@@ -48,7 +47,7 @@ def import_loops(name: str) -> ModuleType | None:
     try:
         loops = import_module(name)
     except (ImportError, OSError) as error:
-        warnings.warn(f"codecs run without compiled kernels, as Numba fails: {error}", QuorateWarning, stacklevel=2)
+        issue_warning(SpeedLimit(f"codecs run without compiled kernels, as Numba fails: {error}"), stacklevel=2)
         return None
     return loops if loops.IS_COMPILED else None
 

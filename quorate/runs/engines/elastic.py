@@ -7,8 +7,9 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any, ClassVar
 
-from quorate.core.log import Problem
+from quorate.core.errors import RecipeError
 from quorate.core.settings import EarlyStoppingSettings
+from quorate.core.warning_kinds import Unresolved
 from quorate.runs import run_folder
 from quorate.runs.elastic_coordinator import Options as Options
 from quorate.runs.elastic_coordinator import coordinate, resolve_quorum
@@ -19,10 +20,6 @@ from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.prepared import PreparedTask
 
-_LOSES_STATE = (
-    "each worker has the only copy of a part of the optimizer's state, which is lost or misplaced if the workers"
-    ' change; use name = "synchronous_sgd" in [program]'
-)
 _NO_EARLY_STOPPING = (
     "[early_stopping] has no effect with --elastic, because the worker that keeps the best model may leave: the run"
     " trains on all data for all steps, and its result is the last model"
@@ -58,11 +55,14 @@ class Elastic(Engine):
 
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
         """Prepare the run as the base engine does, but turn off early stopping with a warning."""
-        if recipe._shards_optimizer_state(size):
-            log(Problem(_LOSES_STATE))
+        if recipe._shards_optimizer_state(size) and not recipe.rules.before_0_10:
+            raise RecipeError(
+                "each worker has the only copy of a part of the optimizer's state, so workers can't change",
+                'leave out --elastic; or name = "synchronous_sgd" in [program]',
+            )
         if recipe.early_stopping.metric is None:
             return super().prepare(recipe, size, data, log)
-        log(Problem(_NO_EARLY_STOPPING))
+        log(Unresolved(_NO_EARLY_STOPPING))
         prepared = super().prepare(replace(recipe, early_stopping=EarlyStoppingSettings()), size, data, log)
         return prepared._replace(facts={**prepared.facts, "selection_warning": _NO_EARLY_STOPPING})
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
 
-from quorate.core.log import Problem
+from quorate.core.warning_kinds import Expense
 from quorate.engines.grpc.client_runtime import ClientRuntime
 from quorate.engines.grpc.protocol import HAS_SEAL
 from quorate.federated.client import Client
@@ -49,5 +49,5 @@ def add_library(runtime: ClientRuntime, recipe: Recipe, clients: Client, log: Ca
     openfhe = replace(protocol, library="openfhe")
     earlier = replace(clients, uplink=replace(clients.uplink, privacy=replace(privacy, protocol=openfhe)))
     return replace(
-        runtime, other_limits=request_limits(earlier), on_other_limits=cache(lambda: log(Problem(_FOLLOWING)))
+        runtime, other_limits=request_limits(earlier), on_other_limits=cache(lambda: log(Expense(_FOLLOWING)))
     )

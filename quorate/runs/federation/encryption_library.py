@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from quorate.core.extras import install_command
-from quorate.core.log import Problem
 from quorate.core.registry import component_name
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.federated.private_updates import find_privacy
 from quorate.runs.recipe.recipe import Recipe
 
@@ -34,13 +34,13 @@ def identify_library(recipe: Recipe) -> dict[str, str]:
     return {} if protocol is None else {"encryption_library": "openfhe" if protocol.uses_openfhe else "seal"}
 
 
-def describe_fallback(recipe: Recipe) -> list[str]:
+def describe_fallback(recipe: Recipe) -> list[WarningText]:
     """Return a warning if OpenFHE is used only because SEAL is not installed."""
     protocol = find_protocol(recipe)
     if protocol is None or not protocol.falls_back:
         return []
     return [
-        Problem(
+        Expense(
             "homomorphic encryption uses OpenFHE, because SEAL (the package tenseal) is not installed. The model is"
             " the same, but one client that colludes with a malicious server can reveal updates. To keep OpenFHE, add"
             f' library = "openfhe" to `secure_aggregation` in [privacy]. For SEAL, type: {install_command("he")}'

@@ -11,6 +11,7 @@ from torch import Tensor
 from quorate.core import checkpoint
 from quorate.core.errors import QuorateWarning, RunError
 from quorate.core.trees import Tree, branch
+from quorate.core.warning_kinds import Unresolved
 from quorate.federated.client import BUFFERS, Client, make_client
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
@@ -65,4 +66,5 @@ def _warn_if_untrained(run: Path, recipe: Recipe, training: Training, client: in
     if client is not None:
         text += f", since it has none of client {client}"
     hint = "give --client I, or `client=` in Python; a site has its own in its folder `model`"
-    warnings.warn_explicit(f"{text}; {hint}", QuorateWarning, str(run), 0)  # at each load, not once in a process
+    warning = Unresolved(f"{text}; {hint}")
+    warnings.warn_explicit(str(warning), QuorateWarning, str(run), 0)  # at each load, not once in a process

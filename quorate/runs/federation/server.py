@@ -14,7 +14,6 @@ from typing import Any
 
 from quorate.core.errors import RunError, Stopped
 from quorate.core.files import quote_path
-from quorate.core.log import Problem
 from quorate.core.memory import release_freed_memory
 from quorate.engines.grpc.auditor_protocol import METHOD as AUDIT
 from quorate.engines.grpc.auditor_sessions import AuditorSessions
@@ -238,7 +237,7 @@ async def run_server(
     if recipe.availability is not None:
         log("[availability] is ignored: it applies to simulated clients only")
     for warning in describe_weak_settings(recipe):
-        log(Problem(warning))
+        log(warning)
     audited = bool(recipe.program.keywords.get("audits")) and not recipe.plan(recipe.workers).replicated_data
     audited = audited and not has_auditors(recipe)
     training = load_federated_training(recipe, data, recipe.workers if partitioned and audited else None)

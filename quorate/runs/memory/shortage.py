@@ -11,8 +11,8 @@ from torch import Tensor
 
 from quorate.core import limits, units
 from quorate.core.cluster import values_by_machine
-from quorate.core.log import Problem
 from quorate.core.program_traits import get_traits
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.runs.memory import estimates
 from quorate.runs.memory.estimates import Estimate, MemoryForecast
 from quorate.runs.recipe.recipe import Recipe
@@ -31,7 +31,7 @@ _PER_OUTPUT = 16  # bytes that a pass keeps for each input and output of a matri
 _PER_PAIR = 16  # bytes for each pair of positions and each matrix: attention that keeps its weights
 
 
-def find_shortages(recipe: Recipe, found: MemoryForecast, where: str, device: str = "cpu") -> list[Problem]:
+def find_shortages(recipe: Recipe, found: MemoryForecast, where: str, device: str = "cpu") -> list[WarningText]:
     """Return a warning for each memory limit, of the machine or its GPU, that a run would exceed.
 
     Args:
@@ -67,7 +67,7 @@ def find_shortages(recipe: Recipe, found: MemoryForecast, where: str, device: st
     ]
 
 
-def list_shortages(recipe: Recipe, found: MemoryForecast) -> list[Problem]:
+def list_shortages(recipe: Recipe, found: MemoryForecast) -> list[WarningText]:
     """Return the memory warnings of `quorate check`: for a local simulation or else real processes, and for [cluster].
 
     Nobody starts more than a few real processes on one machine, so there is no such warning for many workers.
@@ -85,7 +85,7 @@ def find_smallest_machine(recipe: Recipe) -> tuple[float, int] | None:
     return min(((size, rank) for rank, size in sizes if size is not None), default=None)
 
 
-def _find_cluster_shortage(recipe: Recipe, found: MemoryForecast) -> list[Problem]:
+def _find_cluster_shortage(recipe: Recipe, found: MemoryForecast) -> list[WarningText]:
     """Return a warning if the training does not fit into a machine of [cluster]."""
     smallest, needed = find_smallest_machine(recipe), _without_python_and_data(found.trainer)
     is_cut_to_fit = recipe.plan(recipe.workers).pipelined  # each stage for its own machine
@@ -98,7 +98,7 @@ def _find_cluster_shortage(recipe: Recipe, found: MemoryForecast) -> list[Proble
 
 def warn_of_shortage(
     recipe: Recipe, size: int, training: PreparedTask, where: str, device: str = "cpu"
-) -> list[Problem]:
+) -> list[WarningText]:
     """Return the warnings of `find_shortages` for a run that is about to begin; trace only if memory may be short."""
     if not isinstance(training, Training):
         return []
@@ -152,13 +152,13 @@ def _list_parts(estimate: Estimate) -> str:
 
 def _describe_shortage(
     recipe: Recipe, found: MemoryForecast, subject: str, needed: Estimate, available: float, limit: str, where: str
-) -> Problem:
+) -> Expense:
     """Build the warning that a run needs more memory than is available, with hints on settings that save memory."""
     amount = f"{'at least' if found.omissions else 'about'} {units.size(needed.total)} of memory"
     savings = sorted(_list_savings(recipe, found, needed, needed.total - available, where), reverse=True)
     hints = [text for saved, text in savings if saved >= _WORTH * needed.total][:_MOST_HINTS]
     text = f"{subject} {amount} ({_list_parts(needed)}), and {limit.format(units.size(available))}"
-    return Problem(f"{text}\nhint: {'; or '.join([*hints, 'a machine with more memory'])}")
+    return Expense(f"{text}\nhint: {'; or '.join([*hints, 'a machine with more memory'])}")
 
 
 def _list_savings(

@@ -8,7 +8,6 @@ from __future__ import annotations
 import ast
 import hashlib
 import sys
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -16,9 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core import registry
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.library_files import is_library_file
 from quorate.core.user_modules import find_user_file
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.runs.recipe.recipe import Recipe
 
 KEY = "code_sha256"
@@ -41,7 +41,7 @@ def warn_of_changed_code(run: Path, recipe: Recipe, facts: Mapping[str, Any]) ->
     changed = [f"`{name}`" for name, digest in facts[KEY].items() if now.get(name, digest) != digest]
     if changed:
         text = f"the code in {', '.join(changed)} has changed since `{run}` began, so this may be another model"
-        warnings.warn(QuorateWarning(f"{text}; restore the earlier version if the change concerns it"), stacklevel=2)
+        issue_warning(Unresolved(f"{text}; restore the earlier version if the change concerns it"), stacklevel=2)
 
 
 def list_locations(recipe: Recipe) -> list[str]:

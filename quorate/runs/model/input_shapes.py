@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from quorate.core.devices import find_device
 from quorate.core.torch_internals import tree_flatten, tree_leaves, tree_map, tree_map_only, tree_unflatten
+from quorate.core.warning_kinds import Unresolved
 from quorate.runs.model.loading import Final
 from quorate.tasks import Data, logits
 from quorate.tasks.data import to_device
@@ -195,8 +196,9 @@ def warn_of_frozen_sizes(final: Final, program: torch.export.ExportedProgram) ->
             _call_like(program, traced(), x)
         except Exception:  # torch has no common type for a violated guard
             refused = ", ".join(str(list(each.shape[1:])) for each in tensors)
-            return [
-                f"warning: this file may not take samples of shape {refused}, as the model does: the model or a layer"
+            text = Unresolved(
+                f"this file may not take samples of shape {refused}, as the model does: the model or a layer"
                 " branches or loops on a size. Rewrite that with tensor operations, or use --format safetensors"
-            ]
+            )
+            return [f"warning: {text}"]
     return []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -15,9 +14,10 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from quorate.core.errors import DataError, MissingFile, QuorateError, QuorateWarning, RunError
+from quorate.core.errors import DataError, MissingFile, QuorateError, RunError
 from quorate.core.files import quote_path
 from quorate.core.settings import EarlyStoppingSettings
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.runs import run_folder
 from quorate.runs.model.code_files import warn_of_changed_code
 from quorate.runs.model.signature_file import NAME, read_signature
@@ -140,7 +140,7 @@ def _load_with_data(run: Path, facts: Mapping[str, Any], data: Path | None, clie
     known = facts.get(run_folder.SAMPLES)
     if known and not facts.get("hostile") and final.task.train.digest() not in (None, known):
         text = f"the task has read other data than in `{run}`; what it derives from them, such as scales, may differ"
-        warnings.warn(QuorateWarning(text), stacklevel=3)
+        issue_warning(Unresolved(text), stacklevel=3)
     return final
 
 
@@ -262,7 +262,7 @@ def _load_latest_model(
     if found is None:
         raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {quote_path(run)}")
     steps, parameters = found
-    warnings.warn(QuorateWarning(f"`{run}` has not finished: this is its model after {steps} rounds"), stacklevel=3)
+    issue_warning(Unresolved(f"`{run}` has not finished: this is its model after {steps} rounds"), stacklevel=3)
     recipe, task = _load_task(run, facts, data, reads_data)
     training = recipe.prepare(task, int(facts["workers"]))
     assert isinstance(training, Training)

@@ -13,7 +13,8 @@ from typing import Any, Literal, NamedTuple
 from torch import Tensor
 
 from quorate.core.errors import DataError
-from quorate.core.log import Problem
+from quorate.core.log import Notice
+from quorate.core.warning_kinds import Unresolved
 from quorate.programs import require_trainable
 from quorate.runs import run_folder
 from quorate.runs.early_stopping import describe_selection
@@ -182,7 +183,7 @@ def _check_idle_settings(recipe: Recipe, size: int, training: PreparedTask, role
         return False
     idle = find_idle(recipe, size, training)
     for setting in idle:
-        report("settings", Problem(setting.describe()))
+        report("settings", Notice(setting.describe()))
     if isinstance(role, RemoteServer):  # a trial needs the data of all ranks
         return False
     return try_own_program(recipe, size, training, idle, lambda note: report("settings", note))
@@ -201,7 +202,7 @@ def _try_undeclared_program(recipe: Recipe, size: int, training: PreparedTask, r
         return False
     mistake = find_mistake(recipe, size, training)
     if mistake is not None:
-        report("settings", Problem(mistake))
+        report("settings", Unresolved(mistake))
     return True
 
 
@@ -210,7 +211,7 @@ def _try_codecs(recipe: Recipe, report: Report) -> None:
     if "codec" in recipe._changed_settings:
         from quorate.runs.preparation.codec_trial import try_own_codecs
 
-        try_own_codecs(recipe.exchange, lambda note: report("settings", note))
+        try_own_codecs(recipe.exchange, lambda note: report("settings", note), is_new=not recipe.rules.before_0_10)
 
 
 def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: Role) -> None:
@@ -241,7 +242,7 @@ def _check_repeatable_samples(recipe: Recipe, size: int, training: PreparedTask,
             "a sample differs when it is read again with the same seed, so an audit excludes an honest client if that"
             f" changes its update by more than the `tolerance` of {program['tolerance']:g}; {error.hint}"
         )
-        report("data", Problem(warning))
+        report("data", Unresolved(warning))
 
 
 def _check_continuation(recipe: Recipe, training: PreparedTask, role: Role, report: Report) -> None:
@@ -251,7 +252,7 @@ def _check_continuation(recipe: Recipe, training: PreparedTask, role: Role, repo
         from quorate.runs.model.continuing import check_continuation
 
         for note in check_continuation(recipe, task):
-            report("model", Problem(note))
+            report("model", Unresolved(note))
 
 
 def _report_changing_epochs(recipe: Recipe, role: Launcher, report: Report) -> None:

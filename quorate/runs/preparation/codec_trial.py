@@ -11,8 +11,8 @@ from torch import Tensor
 
 from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seed_all_temporarily
-from quorate.core.log import Problem
 from quorate.core.prng import Rand, StepContext
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.exchange.codecs import CollectiveCodec, describe_codec
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.exchange import Exchange
@@ -20,18 +20,22 @@ from quorate.exchange.exchange import Exchange
 _ENTRIES = 1024
 
 
-def try_own_codecs(exchange: Exchange, warn: Callable[[str], None]) -> None:
+def try_own_codecs(exchange: Exchange, warn: Callable[[WarningText], None], *, is_new: bool = True) -> None:
     """Warn of the user's codecs that depend on hidden state, or whose messages are only assumed to be summable.
 
+    Args:
+        is_new: Whether the run has today's rules. One of an earlier release must be able to continue.
+
     Raises:
-        RecipeError: If a method is missing, or `encode` does not return a head, side information and a state.
+        RecipeError: If a method is missing, `encode` does not return a head, side information and a state, or `decode`
+            depends on the last call of `encode`.
     """
     if exchange.properties._is_assumed and exchange.uses_all_reduce:
         text = (
             f"the messages of {exchange.codec} may be summed before decoding, which only trials support. Add"
             " a method `wire` that returns `before` if that is right in all steps, or `replace(before, summable=False)`"
         )
-        warn(Problem(text))
+        warn(Unresolved(text))
     for given in _list_own_codecs(exchange.codec):
         _require_methods(given)
         try:
@@ -45,13 +49,13 @@ def try_own_codecs(exchange: Exchange, warn: Callable[[str], None]) -> None:
                 f"{describe_codec(own)} encodes the same update in different ways, so the same seed may not give the"
                 " same model. Draw random numbers from `at.own.generator()`, and keep all state in `state`"
             )
-            warn(Problem(text))
-        elif _decodes_from_attributes(own):
-            text = (
-                f"`decode` of {describe_codec(own)} depends on the last call of `encode`, so received messages are"
-                " decoded wrongly. Send all that `decode` needs as further tensors"
+            warn(Unresolved(text))
+        elif is_new and _decodes_from_attributes(own):
+            raise RecipeError(
+                f"`decode` of {describe_codec(own)} depends on the last call of `encode`, so received messages would be"
+                " decoded wrongly",
+                "send all that `decode` needs as further tensors: return head, (scale,), state",
             )
-            warn(Problem(text))
 
 
 def _require_methods(codec: Any) -> None:
@@ -66,9 +70,15 @@ def _decodes_from_attributes(codec: Any) -> bool:
     at = StepContext(0, 0, 2, Rand(0))
     try:
         head, side, _ = deepcopy(_encode(codec, 0))
-        before = codec.decode(head.clone(), side, like, at).clone()
+
+        def decode() -> Tensor:
+            with seed_all_temporarily(0):
+                decoded: Tensor = codec.decode(head.clone(), deepcopy(side), like.clone(), at)
+            return decoded.nan_to_num()  # a copy
+
+        before = decode()
         codec.encode(like.clone(), codec.init(like), at)
-        return not torch.equal(before, codec.decode(head, side, like, at))
+        return not torch.equal(before, decode())
     except Exception:  # the run reports it
         return False
 

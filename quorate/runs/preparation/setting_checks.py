@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from quorate.core.log import Problem
 from quorate.core.program_traits import get_traits
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.run_parts import Consequence
 from quorate.runs.recipe.used_settings import UnusedSetting
@@ -61,7 +61,11 @@ def _keeps_learning_rate(recipe: Recipe, size: int) -> bool:
 
 
 def try_own_program(
-    recipe: Recipe, size: int, training: PreparedTask, idle: Collection[UnusedSetting], warn: Callable[[str], None]
+    recipe: Recipe,
+    size: int,
+    training: PreparedTask,
+    idle: Collection[UnusedSetting],
+    warn: Callable[[WarningText], None],
 ) -> bool:
     """Check that a user's program calls the components that the recipe sets.
 
@@ -92,5 +96,5 @@ def try_own_program(
         elif table in _CALLS and size > 1:
             unused = UnusedSetting(table, reason, Consequence.REFUSED, f"call {_CALLS[table]} in the program")
             raise unused.make_error(program)
-        warn(Problem(UnusedSetting(table, reason).describe()))
+        warn(Unresolved(UnusedSetting(table, reason).describe()))
     return True

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-import warnings
 from collections.abc import Mapping, Sequence
 from io import BytesIO
 from math import ceil
@@ -16,7 +15,8 @@ from typing import Any
 
 from markupsafe import Markup
 
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, suggestion
+from quorate.core.errors import QuorateError, RecipeError, suggestion
+from quorate.core.warning_kinds import Expense, issue_warning
 from quorate.runs.report.figures import COLOURS, COSTS, metric_curve
 from quorate.runs.report.lines import LABELS, band, spread_labels
 from quorate.runs.report.run_record import RunRecord, load, name_methods
@@ -109,7 +109,7 @@ def _render_figure(methods: Mapping[str, Sequence[RunRecord]], measure: str, aga
             found = [each for each in (metric_curve(run, measure, cost.key) for run in runs) if len(each[0])]
             if not found:
                 left_out = f"the figure has no line for `{name}`, whose runs have no value of `{measure}`"
-                warnings.warn(left_out, QuorateWarning, stacklevel=2)
+                issue_warning(Expense(left_out), stacklevel=2)
                 continue
             line, colour = band(found), COLOURS[i % len(COLOURS)]
             dash = _DASHES[i // len(COLOURS) % len(_DASHES)]

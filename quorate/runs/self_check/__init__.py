@@ -19,8 +19,8 @@ from torch import Tensor
 
 from quorate.core import units
 from quorate.core.errors import QuorateError, RecipeError
-from quorate.core.log import Problem
 from quorate.core.memory import is_large
+from quorate.core.warning_kinds import Expense, SpeedLimit, Unresolved, WarningText
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check.hidden_state import UntrainedOriginal
 from quorate.runs.self_check.paths import Path, list_paths, step_once
@@ -70,7 +70,7 @@ class Findings:
     equal: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     plain_model: list[str] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
+    warnings: list[WarningText] = field(default_factory=list)
 
     def describe(self) -> list[str]:
         """Return sentences for `quorate check` and the report; a warning is a `Problem`."""
@@ -78,11 +78,11 @@ class Findings:
             f"loss and gradient of {self.samples} samples equal those of plain PyTorch; checked:"
             f" {', '.join(self.equal)}"
         )
-        return [*map(Problem, self.warnings), *([equal] if self.equal else []), *self.plain_model, *self.notes]
+        return [*self.warnings, *([equal] if self.equal else []), *self.plain_model, *self.notes]
 
     def log(self, log: Callable[[str], None]) -> None:
         """Log the warnings that a user has to know before the run; the report has the rest."""
-        for line in (*map(Problem, self.warnings), *self.plain_model):
+        for line in (*self.warnings, *self.plain_model):
             log(line)
 
     def as_facts(self) -> dict[str, Any]:
@@ -264,7 +264,9 @@ class _Comparison:
                     raise SelfCheckError(
                         _describe_difference(path, found) + cause, f"`plain = {setting}` in [self_check], everywhere"
                     )
-                self.findings.warnings.append(f"{_describe_difference(path, found)}{cause}, so {_INSTEAD[path.plain]}")
+                kind = Expense if path.plain == "accumulation" else SpeedLimit
+                text = f"{_describe_difference(path, found)}{cause}, so {_INSTEAD[path.plain]}"
+                self.findings.warnings.append(kind(text))
                 return path.plain
             else:
                 self._accept_or_refuse(path, found)
@@ -277,7 +279,7 @@ class _Comparison:
         """
         is_coupled = path.is_split and (path.always_coupled or self._is_coupled(path))
         if is_coupled and path.coupled:
-            warning = f"{_describe_difference(path, found)}: {_COUPLED}, and {path.coupled}; {_DECLARE}"
+            warning = Unresolved(f"{_describe_difference(path, found)}: {_COUPLED}, and {path.coupled}; {_DECLARE}")
             self.findings.warnings += [] if warning in self.findings.warnings else [warning]
             return
         if is_coupled:

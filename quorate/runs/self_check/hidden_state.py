@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.training.gradient import Objective, TaskError
 from quorate.training.saved_state import SavedAttributes
 
@@ -19,7 +20,7 @@ class UntrainedOriginal(TaskError):
     """Raised if the loss depends on the user's original module, while the run trains a copy of it."""
 
 
-def check_parameters(loss: Tensor, objective: Objective, make_model: Any) -> list[str]:
+def check_parameters(loss: Tensor, objective: Objective, make_model: Any) -> list[WarningText]:
     """Return warnings about the parameters of a loss that are not the model's.
 
     Args:
@@ -41,12 +42,17 @@ def check_parameters(loss: Tensor, objective: Objective, make_model: Any) -> lis
     advice = "to train it, make it a part of the model; otherwise call `requires_grad_(False)` on it"
     if name := _find_name(objective.loss, others):
         return [
-            f"the loss has the parameter `{name}`, which Quorate's optimizers train along with the model, and an"
-            f" optimizer of `model.parameters()` does not; {advice}"
+            Unresolved(
+                f"the loss has the parameter `{name}`, which Quorate's optimizers train along with the model, and an"
+                f" optimizer of `model.parameters()` does not; {advice}"
+            )
         ]
     return [
-        f"the loss depends on a parameter of shape {tuple(each.shape)} that is not among `model.parameters()`, and is"
-        f" not trained; {advice}"
+        Unresolved(
+            f"the loss depends on a parameter of shape {tuple(each.shape)} that is not among"
+            " `model.parameters()`, and is"
+            f" not trained; {advice}"
+        )
         for each in others[:1]
     ]
 
@@ -79,9 +85,9 @@ def find_changed(before: Mapping[str, Any], objective: Objective) -> list[str]:
     return [(prefix + name).rstrip(".") for prefix, saved in before.items() for name in saved.list_changed()]
 
 
-def describe_state(names: list[str]) -> str:
+def describe_state(names: list[str]) -> WarningText:
     """Return the warning about attributes that carry state from one forward pass to the next."""
-    return (
+    return Unresolved(
         f"the forward pass changes {', '.join(f'`{each}`' for each in names[:3])}, and the next loss depends on that."
         " All simulated workers share such an attribute, and no checkpoint holds it, so that the result can differ from"
         " a plain loop's; make it a buffer, with `register_buffer`"

@@ -16,6 +16,7 @@ from torch.jit import ScriptModule
 
 from quorate.core.layout import Layout
 from quorate.core.memory import is_large, release_freed_memory
+from quorate.core.warning_kinds import WarningText
 from quorate.runs.self_check import hidden_state
 from quorate.runs.self_check.isolation import IndependentSamples
 from quorate.runs.self_check.steps import PlainStep, project
@@ -66,7 +67,7 @@ class Trial:
         momentum = {} if optimizer is None or optimizer.plain else {"momentum": 0.5}  # of no effect in a first step
         self.optimizer = Optimizer("sgd", {"lr": self.lr, "weight_decay": self.decay, **momentum})
         """An optimizer that takes the same path through the code as the run's."""
-        self.warnings = list[str]()
+        self.warnings = list[WarningText]()
         """What the first plain step has shown about state that is not the model's."""
 
     @property

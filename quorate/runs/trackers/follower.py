@@ -10,7 +10,6 @@ import json
 import sys
 import threading
 import time
-import warnings
 from collections.abc import Callable, Container, Mapping, Sequence
 from math import isfinite
 from pathlib import Path
@@ -20,6 +19,7 @@ from quorate.core.errors import QuorateWarning
 from quorate.core.files import parse_toml, quote_path
 from quorate.core.jsonl import parse_lines, read_lines, read_tail
 from quorate.core.registry import short
+from quorate.core.warning_kinds import Expense, WarningText, issue_warning
 from quorate.runs.trackers import Status, TrackedRun, Tracker
 from quorate.runs.trackers.parameters import flatten_settings, hide_in_urls
 from quorate.runs.trackers.sent import Sent, read_record, record_path
@@ -36,10 +36,10 @@ _OF_RANK_0 = ("train_loss", "bytes")
 _TIMES = ("wall_seconds", "clock_seconds", "tokens_per_second")
 
 
-def warn(text: str) -> None:
+def warn(text: WarningText) -> None:
     """Warn about a tracker. Where warnings are errors, print the text: a tracker must not end a run."""
     try:
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+        issue_warning(text, stacklevel=2)
     except QuorateWarning:
         print(f"warning: {text}", file=sys.stderr)
 
@@ -56,7 +56,9 @@ def takes_open_run(run: TrackedRun, open_id: str, settings: Container[str]) -> b
         return run.group is None and run.previous_id == open_id
     if "program.name" not in settings:
         return True
-    warn(f"the tracker's open run already holds another training run, so `{run.name}` is sent as a separate run")
+    warn(
+        Expense(f"the tracker's open run already holds another training run, so `{run.name}` is sent as a separate run")
+    )
     return False
 
 
@@ -126,7 +128,10 @@ class Follower:
                 else f"`quorate resume {quote_path(self._given)} --track {self._name}`"
             )
             warn(
-                f"the tracker `{self._name}` {problem}. Training is not affected; later, {later} sends what is missing"
+                Expense(
+                    f"the tracker `{self._name}` {problem}. Training is not affected; later, {later}"
+                    " sends what is missing"
+                )
             )
 
     def _follow(self, tracker: Tracker) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from quorate.core.warning_kinds import Expense
 from quorate.runs.trackers.follower import warn
 
 
@@ -29,5 +30,5 @@ class Names:
                 accepted = f"{self._repair(name)}_{number}"
             self._known[name] = accepted
             if accepted != name:
-                warn(f"{self._library} can't store the name `{name}`, and receives it as `{accepted}`")
+                warn(Expense(f"{self._library} can't store the name `{name}`, and receives it as `{accepted}`"))
         return {self._known[name]: value for name, value in values.items()}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime
 import inspect
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -12,7 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from quorate.core import extras, registry
-from quorate.core.errors import QuorateWarning, RecipeError, Stopped, suggestion
+from quorate.core.errors import RecipeError, Stopped, suggestion
+from quorate.core.warning_kinds import Expense, issue_warning
 from quorate.runs.trackers import LIBRARIES, Status, Tracker
 
 Track = str | Tracker | Sequence[str | Tracker] | None
@@ -99,7 +99,7 @@ def warn_if_untracked(folder: Path) -> None:
 
     if not (_SELECTION.get() or _Selection()).trackers and (names := list_trackers(folder)):
         text = f"this run was tracked by {', '.join(names)}, but continues without: resuming needs --track, or `track=`"
-        warnings.warn(QuorateWarning(text), stacklevel=3)
+        issue_warning(Expense(text), stacklevel=3)
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from quorate.core import checkpoint
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.engines import Recorder
 from quorate.federated.client import make_client
 from quorate.federated.failures import describe_errors
@@ -68,7 +69,7 @@ class Federated(Replicated):
     def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
         assert isinstance(training, Training)
         on_rate = [("warning", each) for each in check_zero_rate(recipe, training)]
-        return on_rate + description.collect_warnings(recipe, training)
+        return [*on_rate, *description.collect_warnings(recipe, training)]
 
     def describe_expected_effects(self, recipe: Recipe, training: PreparedTask) -> list[str]:
         assert isinstance(training, Training)
@@ -105,7 +106,7 @@ class Federated(Replicated):
         is_evaluated(recipe, clients, is_simulated=True)  # tries the model on one sample, as a run does first
         ShortFederations(recipe, size, training, trains=True).run(1)
 
-    def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[str]:
+    def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[WarningText]:
         """Try one batch of each size that any client has, since not all clients are in the first round."""
         assert isinstance(training, Training)
         plan = recipe.plan(recipe.workers)
@@ -128,7 +129,7 @@ class Federated(Replicated):
                 with training.gradient.isolate(training.initial()):
                     training.gradient(training.initial(), batch)
             except QuorateError as error:
-                return [f"client {client} will fail in its batch of size {size}: {error.problem}"]
+                return [Unresolved(f"client {client} will fail in its batch of size {size}: {error.problem}")]
         return []
 
     def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:

@@ -5,7 +5,6 @@ The simulation gives the predicted classes, and their cost on given machines and
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass, replace
 from itertools import zip_longest
 
@@ -13,8 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.cluster import Cluster
-from quorate.core.errors import DataError, QuorateWarning, RunError
+from quorate.core.errors import DataError, RunError
 from quorate.core.units import size
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.privacy.private_prediction import layers
@@ -250,7 +250,7 @@ def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> None:
     if changed > max(1, _MOST_CHANGED * len(x)):
         raise RunError(problem, "train with inputs scaled to about 1, so that the weights are not tiny; remove hooks")
     if changed:
-        warnings.warn(QuorateWarning(problem), stacklevel=1)
+        issue_warning(Unresolved(problem))
 
 
 @torch.no_grad()

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
@@ -18,8 +17,9 @@ from secrets import token_hex
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from quorate.core import locks
-from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.errors import DataError
 from quorate.core.files import write_atomically
+from quorate.core.warning_kinds import Expense, issue_warning
 from quorate.privacy.differential.accounting import Release, Sampling, epsilon
 from quorate.privacy.differential.ledger import Unit
 from quorate.sites.home.costs import Cost, compose
@@ -172,7 +172,7 @@ class Account:
                     f"the privacy account `{path}` is damaged, so that what this site has spent is unknown",
                     "put back the newest backup of it, and start again; the server's copy then adds what came later",
                 )
-            warnings.warn(QuorateWarning(f"the privacy account `{path}` is damaged; its copy is used"), stacklevel=2)
+            issue_warning(Expense(f"the privacy account `{path}` is damaged; its copy is used"), stacklevel=2)
         return merge(*intact)
 
     def add(self, entries: Entries) -> bool:

@@ -18,7 +18,6 @@ import json
 import re
 import secrets
 import tomllib
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
@@ -30,11 +29,12 @@ import tomli_w
 from pydantic import BaseModel, ConfigDict
 
 from quorate.core import locks
-from quorate.core.errors import DataError, QuorateWarning, RecipeError, RunError, suggestion
+from quorate.core.errors import DataError, RecipeError, RunError, suggestion
 from quorate.core.files import parse_toml, quote_path, read_bounded, read_text, to_json, write_atomically
 from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
 from quorate.core.pinned_weights import pin_weights
+from quorate.core.warning_kinds import Expense, issue_warning
 
 State = Literal["waiting", "running", "finished", "failed", "cancelled"]
 OVER = ("finished", "failed", "cancelled")
@@ -309,7 +309,7 @@ class Queue:
             return []
         except (OSError, *_DAMAGE):
             if warn:
-                warnings.warn(QuorateWarning(f"`{path}` is damaged: the queue's server will rewrite it"), stacklevel=2)
+                issue_warning(Expense(f"`{path}` is damaged: the queue's server will rewrite it"), stacklevel=2)
             return []
 
     @contextmanager

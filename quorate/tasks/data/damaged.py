@@ -8,7 +8,6 @@ a few seconds, and a run with damaged data is refused.
 from __future__ import annotations
 
 import time
-import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -20,7 +19,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from quorate.core.errors import DataError, QuorateWarning, RecipeError
+from quorate.core.errors import DataError, RecipeError
+from quorate.core.warning_kinds import DataLimit, SpeedLimit, issue_warning
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP, CompactData, Data, must_be_readable
 from quorate.tasks.data.finite import first_not_finite
@@ -140,7 +140,7 @@ def _require_readable(task: Task) -> None:
         problem, hint = f"{samples} can't be read: {damage}", f"{SKIP} = true in [task] leaves them out"
         if name == "train":
             raise DamagedSamples(problem, hint)
-        warnings.warn(QuorateWarning(f"{problem}; {hint}"), stacklevel=2)
+        issue_warning(DataLimit(f"{problem}; {hint}"), stacklevel=2)
 
 
 def find(data: Data, seconds: float = inf) -> Damage:
@@ -180,7 +180,7 @@ def find(data: Data, seconds: float = inf) -> Damage:
         if passed > _SECONDS and not told and tried < count:
             told, minutes = True, passed / tried * count / 60
             text = f"all {count:,} samples are read once, to leave out damaged ones: about {minutes:.2g} minutes"
-            warnings.warn(QuorateWarning(text), stacklevel=2)
+            issue_warning(SpeedLimit(text), stacklevel=2)
     return Damage(reasons | _find_odd_shapes(shapes), tried, count)
 
 

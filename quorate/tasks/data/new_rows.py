@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,7 +10,8 @@ import polars as pl
 import torch
 from torch import Tensor
 
-from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.errors import DataError
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
@@ -147,4 +147,4 @@ def _warn_if_scale_differs(x: Tensor, columns: Sequence[str], usual: Tensor) -> 
             f"`{name}` reaches {reached:g}, but at most {known:.3g} in the training data: normalise the columns in the"
             " same way"
         )
-        warnings.warn(QuorateWarning(text), stacklevel=3)
+        issue_warning(Unresolved(text), stacklevel=3)

@@ -8,7 +8,6 @@ resumption.
 from __future__ import annotations
 
 import random
-import warnings
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -35,10 +34,11 @@ from torch.utils.data import (
     default_convert,
 )
 
-from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.errors import DataError
 from quorate.core.global_generators import preserve_rng_state
 from quorate.core.model_draws import preserve_others
 from quorate.core.prng import Rand
+from quorate.core.warning_kinds import SpeedLimit, Unresolved, issue_warning
 from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.data import CompactData, Data, to_device
 from quorate.tasks.data.rows import TARGETS as TARGETS
@@ -204,9 +204,11 @@ class Samples(Data):
             return BackgroundLoader(Reader(self.dataset, self.collate, self.takes_lists), self.workers)
         except Exception as error:  # pickle has no common one
             reason = " ".join(str(error).split())[:200]
-            warnings.warn(
-                f"samples are read without background processes, because the data set can't be sent to them: {reason}",
-                QuorateWarning,
+            issue_warning(
+                SpeedLimit(
+                    "samples are read without background processes, because the data set can't be"
+                    f" sent to them: {reason}"
+                ),
                 stacklevel=2,
             )
             return None
@@ -563,9 +565,10 @@ def _unbatch_items(items: Iterable[Any], what: str) -> list[Any]:
         else:
             samples += zip(*item, strict=True) if isinstance(item, tuple | list) else item
     if most > 1:
-        warnings.warn(
-            f"the items of `{what}` are taken as batches, of up to {most} samples: its loader has batch_size=None",
-            QuorateWarning,
+        issue_warning(
+            Unresolved(
+                f"the items of `{what}` are taken as batches, of up to {most} samples: its loader has batch_size=None"
+            ),
             stacklevel=3,
         )
     return samples

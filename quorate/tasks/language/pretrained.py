@@ -20,11 +20,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core import extras
-from quorate.core.errors import QuorateWarning, RecipeError
+from quorate.core.errors import RecipeError
 from quorate.core.memory import announce_use
 from quorate.core.precision import HALF_DTYPES
 from quorate.core.registry import short
 from quorate.core.torch_internals import is_within_func_transform
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.tasks.language.generation_config import describe_unused
 from quorate.tasks.language.generation_paths import (
     GenerationPath,
@@ -88,13 +89,20 @@ class PretrainedModel(LanguageModel):
         length: the sequence length in tokens, which must fit the model's context.
         held: the parts of the model to load on this machine; None: all.
         quantize: the format of the frozen linear layers, if it has adapters.
+        may_drop_encoder: whether the decoder of an encoder-decoder is trained alone, as in runs begun before 0.10.
 
     Raises:
         RecipeError: if it can't be loaded.
     """
 
     def __init__(
-        self, name: str, length: int, lora: Lora | None, held: Held | None = None, quantize: Quantization = "none"
+        self,
+        name: str,
+        length: int,
+        lora: Lora | None,
+        held: Held | None = None,
+        quantize: Quantization = "none",
+        may_drop_encoder: bool = False,
     ) -> None:
         """Load a causal model (or its `held` part) and its tokenizer, with optional quantization and LoRA."""
         with loading_pretrained(name) as transformers, announce_use(is_trained=lora is None):
@@ -116,6 +124,7 @@ class PretrainedModel(LanguageModel):
         own, generation_config = load_tokenizer(name), getattr(model, "generation_config", None)
         super().__init__(Pretrained(own, generation_config, config), context)
         self._held, self._checkpoint, self._has_adapters = held, checkpoint, lora is not None
+        self._may_drop_encoder = may_drop_encoder
         self.model: Any = model
         if lora is not None:
             try:
@@ -138,7 +147,7 @@ class PretrainedModel(LanguageModel):
             )
         path = measure(self.model, partial(choose_path, self.model, self._name, self._length))
         if self._checkpoint is not None:
-            _check_weights(self._name, self._checkpoint, self._has_adapters)
+            _check_weights(self._name, self._checkpoint, self._has_adapters, self._may_drop_encoder)
         return path
 
     def assume_packing(self) -> None:
@@ -336,22 +345,26 @@ def _refuse_adapters(name: str, checkpoint: Checkpoint) -> None:
         )
 
 
-def _check_weights(name: str, checkpoint: Checkpoint, has_adapters: bool) -> None:
-    """Warn if the loaded model differs from its checkpoint: weights are missing, or an encoder was dropped.
+def _check_weights(name: str, checkpoint: Checkpoint, has_adapters: bool, may_drop_encoder: bool) -> None:
+    """Warn if the checkpoint lacks weights of the loaded model.
 
     Raises:
-        RecipeError: if weights are missing that would stay random, or the files hold adapters.
+        RecipeError: if weights are missing that would stay random, an encoder was dropped, or the files hold adapters.
     """
     _refuse_adapters(name, checkpoint)
-    if checkpoint.has_encoder:
-        text = f"`{name}` is an encoder-decoder, of which only the decoder is loaded and trained, without the encoder"
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+    if checkpoint.has_encoder and not may_drop_encoder:
+        raise RecipeError(
+            f"`{name}` is an encoder-decoder, of which only the decoder would be loaded and trained",
+            "choose a causal model; to train the decoder alone, name the folder that"
+            f' `AutoModelForCausalLM.from_pretrained("{name}").save_pretrained(folder)` writes,'
+            " with the tokenizer in it",
+        )
     if checkpoint.missing:
         count, first = len(checkpoint.missing), checkpoint.missing[0]
         problem = f"`{name}` lacks {count} weights of a causal model, such as `{first}`"
         if has_adapters:
             raise RecipeError(f"{problem}, which would stay random", "leave out [task.lora], so that they are trained")
-        warnings.warn(QuorateWarning(f"{problem}, which are initialized randomly"), stacklevel=2)
+        issue_warning(Unresolved(f"{problem}, which are initialized randomly"), stacklevel=2)
 
 
 def _with_adapters(model: nn.Module, lora: Lora) -> nn.Module:

@@ -203,7 +203,7 @@ class Checkpoint(NamedTuple):
     Args:
         dtypes: the stored dtype of each parameter and buffer, by name.
         missing: names of the weights that the files lack, which are initialized randomly.
-        has_encoder: whether the model is the decoder of an encoder-decoder.
+        has_encoder: whether the files hold an encoder-decoder, of which the model is the decoder.
         adapted: the name of the base model, if the files hold `peft` adapters for it; else "".
     """
 
@@ -221,9 +221,11 @@ def load_whole(transformers: Any, name: str) -> tuple[Any, Checkpoint]:
         name, output_loading_info=True, **pretrained_options(name)
     )
     adapted = str(model.name_or_path) if getattr(model, "peft_config", None) else ""
-    has_encoder = not adapted and getattr(
-        transformers.AutoConfig.from_pretrained(name, **pretrained_options(name)), "is_encoder_decoder", False
-    )
+    has_encoder = False
+    if not adapted:
+        config = transformers.AutoConfig.from_pretrained(name, **pretrained_options(name))
+        is_saved_alone = type(model).__name__ in (config.architectures or ())
+        has_encoder = getattr(config, "is_encoder_decoder", False) and not is_saved_alone
     dtypes = {key: each.dtype for key, each in model.state_dict().items()}
     missing = sorted(set(facts["missing_keys"]) & dict(model.named_parameters()).keys())
     return model, Checkpoint(dtypes, missing, has_encoder, adapted)

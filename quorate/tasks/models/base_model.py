@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
-import warnings
+from functools import cache
 from pathlib import Path
 from typing import Any
 
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.log import log_to_stderr
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.tasks.common.signature import PRETRAINED, get_stored_model
 from quorate.tasks.models.digests import digest_files, digest_value
 from quorate.tasks.models.identity import IGNORE, VARIABLE, BaseIdentity
@@ -39,6 +41,7 @@ _PROCESSOR_SETTINGS = (
 _INCIDENTAL = (SOURCE_KEY, "architectures", "dtype", "torch_dtype", "transformers_version", "use_cache")
 _PROBE = "The Quick brown fox, 1234"  # shows merges, lower-casing and added special tokens
 _WHERE = f"set {VARIABLE} to the folder of the model with which the run began"
+_log_once = cache(log_to_stderr)
 
 
 def find_base_model(
@@ -71,15 +74,8 @@ def find_base_model(
                 f"{error.problem.removesuffix('.')}; it is not a folder next to the recipe or in the working directory"
             )
             raise RecipeError(problem, f"{error.hint}; {VARIABLE}=FOLDER says where it is on this machine") from error
-        if expected is not None:
-            _warn(
-                f"this run has no digest of its base model, like all runs before version 0.4: `{place}` is used"
-                " unchecked"
-            )
-        elif os.environ.get(VARIABLE):
-            _warn(f"the base model is `{place}`, as {VARIABLE} says, in place of the recipe's `{name}`")
-        elif place != name and os.path.isdir(name):
-            _warn(f"the base model is `{place}`, beside the recipe, and not `{name}` in the working directory")
+        if not is_without_weights():  # otherwise it is said when the weights are identified
+            _describe_place(name, place, is_unchecked=expected is not None)
         pinned = _pin_revision(place, found)
         pinned.keeps_dtype = expected is not None and expected.is_old
         return pinned, found
@@ -209,7 +205,7 @@ def _digest_processor(place: str) -> str:
 
 
 def _require_same(place: str, found: BaseIdentity, expected: BaseIdentity) -> None:
-    """Raise if the model found has different weights or a different preprocessor than the run's base model.
+    """Raise if the model found differs in weights, preprocessor or configuration from the run's base model.
 
     Raises:
         RunError: if they differ; the message says how.
@@ -228,10 +224,17 @@ def _require_same(place: str, found: BaseIdentity, expected: BaseIdentity) -> No
             f"{_WHERE}; {IGNORE}",
         )
     if expected.config and found.config != expected.config:
-        _warn(f"`{place}` has another config.json than when the run began, so its outputs may differ; {_WHERE}")
+        raise RunError(
+            f"`{place}` has the weights of the run's base model, {was}, but another config.json", f"{_WHERE}; {IGNORE}"
+        )
 
 
-def _warn(text: str) -> None:
-    """Issue a `QuorateWarning`, unless the model is being loaded without weights."""
-    if not is_without_weights():  # it is said when the weights are identified
-        warnings.warn(QuorateWarning(text), stacklevel=3)
+def _describe_place(name: str, place: str, *, is_unchecked: bool) -> None:
+    """Say which model is used, if it can't be compared with the run's or is not where the recipe's name suggests."""
+    if is_unchecked:
+        why = "this run has no digest of its base model, like all runs before version 0.4"
+        issue_warning(Unresolved(f"{why}: `{place}` is used unchecked"), stacklevel=3)
+    elif os.environ.get(VARIABLE):
+        _log_once(f"the base model is `{place}`, as {VARIABLE} says, in place of the recipe's `{name}`")
+    elif place != name and os.path.isdir(name):
+        _log_once(f"the base model is `{place}`, beside the recipe, and not `{name}` in the working directory")

@@ -11,7 +11,6 @@ of samples, nothing is counted, multiplied or sent.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from copy import copy
@@ -23,8 +22,8 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
-from quorate.core.errors import QuorateWarning
 from quorate.core.prng import Rand
+from quorate.core.warning_kinds import DataLimit, issue_warning
 from quorate.tasks import Data
 from quorate.training.call_mode import find_tensors
 from quorate.training.losses.loss_terms import Term, Trial, known_terms, observed_terms
@@ -238,7 +237,7 @@ class LossWeights:
         text = "all labels of a batch are ignored: its loss and gradient count as 0, where PyTorch's loss is NaN"
         if all(self.are_empty(whole)) and text not in self._warnings:
             self._warnings.add(text)
-            warnings.warn(QuorateWarning(text), stacklevel=2)
+            issue_warning(DataLimit(text), stacklevel=2)
 
     def _observe(self) -> list[Term]:
         """Find the loss's terms from two trial batches.

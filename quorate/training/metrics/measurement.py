@@ -8,16 +8,16 @@ chunks, and a loss is weighted by its normaliser. Every other metric gets all ch
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any
 
 from torch import Tensor
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.model_draws import seed_evaluation
 from quorate.core.normalizer import IGNORED, compute_normalizer, is_sum, unwrap_loss
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.tasks import Data, accuracy, accuracy_of_probabilities, count_correct, own_loss
 from quorate.training.gradient import describe_exception
 from quorate.training.losses.loss_calls import LossCalls
@@ -35,7 +35,12 @@ _TOO_LARGE = (
     "it needs the outputs for all test data at once, which take over 1 GiB; use fewer test samples or, if it is a mean"
     " over samples, declare that: `{name}.normalizer = len`"
 )
-_NOT_EXACT = (
+_UNKNOWN_DENOMINATOR = (
+    "the mean of its values on batches may differ from the loss of the whole set; if the loss"
+    " function is a mean, declare"
+    " its denominator: `loss.normalizer = len`, or `loss.normalizer = lambda y: (y != PAD).sum()`"
+)
+_NOT_EXACT = Unresolved(
     "the test loss is a mean over batches, which may differ from the loss of the whole set; if a loss function is a"
     " mean, declare its denominator: `loss.normalizer = lambda y: (y != PAD).sum()`"
 )
@@ -60,13 +65,16 @@ def measure_whole(measures: Mapping[str, Measure], output: Any, y: Tensor) -> Me
     return values, problems
 
 
-def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, Tensor]], data: Data) -> Measured:
+def measure_pieces(
+    measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, Tensor]], data: Data, *, exact: bool = False
+) -> Measured:
     """Compute the loss and the metrics over all chunks of a model's outputs together.
 
     Args:
         measures: the loss under the key `LOSS`, and the metrics.
         pieces: outputs and targets, as `outputs_on` yields them.
         data: The data set that the batches come from; its collator knows the padding of targets.
+        exact: Whether a loss function counts as failed if only the mean of its values on the chunks is known.
     """
     rest = iter(pieces)
     first = list(islice(rest, 2))
@@ -101,8 +109,11 @@ def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, 
         )
         if whole is not None:
             values[LOSS] = whole
+        elif exact and means[LOSS].may_be_padded and not means[LOSS].is_exact:
+            del values[LOSS]
+            problems[LOSS] = _UNKNOWN_DENOMINATOR
         elif not means[LOSS].is_exact:
-            warnings.warn(_NOT_EXACT, QuorateWarning, stacklevel=1)
+            issue_warning(_NOT_EXACT)
     if held is None:
         problems |= {name: _TOO_LARGE.format(name=name) for name in others}
     elif others:

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 import quorate
-from quorate.core.errors import DataError, QuorateError, QuorateWarning, RecipeError
+from quorate.core.errors import DataError, QuorateError, QuorateWarning, RecipeError, RunError
 from tests.engines.federation_lab import create_identities
 from tests.runs.device_runs import FEDERATED, federate, make_recipe
 from tests.runs.model.samples import TABLE, train, write_table
@@ -65,7 +65,7 @@ def test_personal_layers_are_not_dropped(tmp_path):
 
 
 @pytest.mark.slow
-def test_unfrozen_layers_stay_and_another_base_is_reported(tmp_path):
+def test_unfrozen_layers_stay_and_another_base_is_refused(tmp_path):
     write_table(tmp_path)
     base = tiny(tmp_path / "base", "llama")
     task = {"name": "language_model", "file": "t.csv", "column": "dose", "length": 8, "model": str(base), "lora": {}}
@@ -77,5 +77,5 @@ def test_unfrozen_layers_stay_and_another_base_is_reported(tmp_path):
     (base / "config.json").write_text(
         json.dumps(json.loads((base / "config.json").read_text()) | {"rms_norm_eps": 0.1})
     )
-    with pytest.warns(QuorateWarning, match="another config.json"):
+    with pytest.raises(RunError, match=r"another config\.json"):
         _ = second.model

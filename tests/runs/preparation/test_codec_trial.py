@@ -61,12 +61,23 @@ class Remembering(Plain):
         return head * self.scale
 
 
-def test_decoding_from_attributes_gets_a_warning_and_trials_leave_the_codec_unchanged():
+def test_decoding_from_attributes_is_refused_and_trials_leave_the_codec_unchanged():
     codec = Remembering()
-    notes = []
-    try_own_codecs(Exchange(codec), notes.append)
-    assert "depends on the last call of `encode`" in notes[0]
+    with pytest.raises(RecipeError, match="depends on the last call of `encode`"):
+        try_own_codecs(Exchange(codec), print)
+    try_own_codecs(Exchange(codec), print, is_new=False)
     assert vars(codec) == {}
+
+
+def test_a_decoder_that_draws_noise_and_overwrites_its_message_is_not_refused():
+    class Dithering(Noisy):
+        def encode(self, x, state, at):
+            return x, (x.norm(),), state
+
+        def decode(self, head, side, like, at):
+            return head * side[0].mul_(2) + torch.rand(len(head))
+
+    try_own_codecs(Exchange(Dithering()), print)
 
 
 def test_an_assumed_sum_gets_a_warning():

@@ -12,7 +12,7 @@ from quorate.analyses.advice.strategies import list_strategies, single_machine_s
 from quorate.analyses.advice.trial import simulate
 from quorate.analyses.attack_matrix import simulate_cell
 from quorate.analyses.privacy_audit import audit as audits
-from quorate.core.errors import QuorateWarning, RecipeError, RunError
+from quorate.core.errors import RecipeError, RunError
 from quorate.runs import run_folder
 from quorate.runs.open_run import build_program
 from quorate.runs.recipe.recipe import resolve
@@ -152,9 +152,9 @@ def test_analyses_compute_on_the_device_of_the_recipe(train, tmp_path, monkeypat
 
 
 @pytest.mark.slow
-def test_advice_says_that_its_target_replaces_early_stopping(tmp_path):
-    with pytest.warns(QuorateWarning, match=r"\[early_stopping\] is not used"):
-        advise(resolve(CASES["early stopping"], "recipe", tmp_path), "steps=2")
+def test_advice_says_that_its_target_replaces_early_stopping(tmp_path, capsys):
+    advise(resolve(CASES["early stopping"], "recipe", tmp_path), "steps=2")
+    assert "[early_stopping] is not used" in capsys.readouterr().err
 
 
 def test_a_program_is_not_built_from_unresolved_epochs(tmp_path):

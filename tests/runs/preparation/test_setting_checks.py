@@ -90,6 +90,12 @@ def test_check_and_engines_refuse_what_the_program_cannot_use(program, settings,
         assert hint in raised.value.hint
 
 
+def test_elastic_run_refuses_a_sharded_optimizer_state():
+    recipe = build_recipe(make_plain_tables("sharded_sgd"), {"optimizer": {"name": "Adam", "lr": 0.01}})
+    with pytest.raises(RecipeError, match="the only copy of a part of the optimizer's state"):
+        list_notes(recipe, "elastic")
+
+
 def test_elastic_run_refuses_poisoned_data():
     recipe = build_recipe(make_plain_tables("synchronous_sgd"), {"attack": {"name": "label_flip"}})
     with pytest.raises(RecipeError, match="no data of their own to poison"):
@@ -113,7 +119,7 @@ def test_idle_setting_is_noted_by_check_and_run(program, settings, name):
     recipe = build_recipe(make_plain_tables(program), settings)
     (note,) = list_notes(recipe)
     assert note.startswith(f"{name} has no effect: ")
-    assert ("warning", note) in summary(recipe)
+    assert ("settings", note) in summary(recipe)
 
 
 @pytest.mark.integration

@@ -1,3 +1,4 @@
+import warnings
 from dataclasses import replace
 
 import pytest
@@ -114,3 +115,19 @@ def test_a_run_begins_without_a_pass_over_many_sequences(tmp_path, monkeypatch):
     task = {"name": "language_model", "file": "a.txt", "length": 4, "model": model, "test": 0.01}
     quorate.run(RECIPE | {"task": task, "workers": 1}, data=tmp_path, out=tmp_path / "run")
     assert sizes[0] == 2
+
+
+@pytest.mark.slow
+def test_an_encoder_decoder_is_refused_until_its_decoder_is_saved_alone(tmp_path):
+    transformers = pytest.importorskip("transformers")
+    folder = str(tiny(tmp_path / "bart"))
+    sizes = {"d_model": 16, "encoder_layers": 1, "decoder_layers": 1, "encoder_ffn_dim": 16, "decoder_ffn_dim": 16}
+    config = transformers.BartConfig(vocab_size=300, max_position_embeddings=32, **sizes)
+    transformers.BartForConditionalGeneration(config).save_pretrained(folder)
+    with pytest.raises(RecipeError, match="is an encoder-decoder"):
+        _ = PretrainedModel(folder, 8, None)._path
+    with warnings.catch_warnings(action="ignore"):  # of the decoder's embeddings, which only the encoder has stored
+        assert PretrainedModel(folder, 8, None, may_drop_encoder=True)._path
+        transformers.AutoModelForCausalLM.from_pretrained(folder).save_pretrained(tmp_path / "decoder")
+    transformers.AutoTokenizer.from_pretrained(folder).save_pretrained(tmp_path / "decoder")
+    assert PretrainedModel(str(tmp_path / "decoder"), 8, None)._path

@@ -8,7 +8,6 @@ the bit. They have been tested in Triton's interpreter and compiled for GPUs, bu
 
 from __future__ import annotations
 
-import warnings
 from functools import cache
 from importlib.util import find_spec
 from typing import Protocol
@@ -16,7 +15,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from quorate.core.errors import QuorateWarning
+from quorate.core.warning_kinds import SpeedLimit, issue_warning
 
 LONGEST = 1 << 14
 """The largest number of entries of a block, which is held in registers."""
@@ -82,6 +81,6 @@ def _has_triton(device: torch.device) -> bool:
     except Exception as error:  # its first launch needs a C compiler, Python's headers, and the driver's library
         why = " ".join(str(error).split())[:200]
         text = f"Triton can't build kernels ({why}), so codecs use slower operators; it needs gcc and Python's headers"
-        warnings.warn(text, QuorateWarning, stacklevel=2)
+        issue_warning(SpeedLimit(text), stacklevel=2)
         return False
     return True

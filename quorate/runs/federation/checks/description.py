@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quorate.core.log import Problem
+from quorate.core.warning_kinds import Expense, Unresolved, WarningText
 from quorate.exchange.codecs.identity import Identity
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import least_samples
@@ -58,11 +59,11 @@ def describe_expected_effects(recipe: Recipe, training: Training) -> list[str]:
     if "mean" in cautions and not getattr(recipe.program.keywords.get("algorithm"), "averages_no_models", False):
         found.append(cautions["mean"])
     if "examples" in cautions and recipe.privacy.example_noise_multiplier:
-        found.append(Problem(cautions["examples"]))
+        found.append(Expense(cautions["examples"]))
     is_personal = getattr(recipe.program.keywords.get("algorithm"), "has_personal_models", False)
     if is_personal and recipe.early_stopping.metric is not None:
         found.append(
-            Problem("[early_stopping] selects the global model only: personal models are those of the last round")
+            Unresolved("[early_stopping] selects the global model only: personal models are those of the last round")
         )
     if training.own_code is not None:
         found.append(
@@ -70,7 +71,7 @@ def describe_expected_effects(recipe: Recipe, training: Training) -> list[str]:
             f" ones, as privacy noise needs, so their results vary unless they set {REPEATABLE}=1"
         )
     found += _describe_encoded_statistics(recipe, training) + _describe_idle_attack(recipe)
-    return found + describe_fallback(recipe) + collect_privacy_warnings(recipe, training)
+    return [*found, *describe_fallback(recipe), *collect_privacy_warnings(recipe, training)]
 
 
 def _describe_encoded_statistics(recipe: Recipe, training: Training) -> list[str]:
@@ -95,33 +96,40 @@ def _describe_idle_attack(recipe: Recipe) -> list[str]:
         return []
     name = recipe.tables["attack"]["name"]
     return [
-        Problem(
+        Unresolved(
             f'the attack `{name}` needs the updates of other clients, so with `knowledge = "own"` its clients send'
             " honest updates; an attack such as `sign_flip` or `label_flip` needs no others"
         )
     ]
 
 
-def describe_weak_settings(recipe: Recipe) -> list[str]:
+def describe_weak_settings(recipe: Recipe) -> list[WarningText]:
     """Return warnings on secure aggregation settings that do less than one may expect, for `check` and the server."""
     privacy, quorum = recipe.privacy, recipe.program.keywords.get("quorum", 1)
     if not privacy.secure_aggregation:
         return []
-    found = []
+    found: list[WarningText] = []
     if 1 < quorum < privacy.min_clients:
         found.append(
-            f"`quorum = {quorum}` has no effect: with secure aggregation, a round needs `min_clients = "
-            f"{privacy.min_clients}` updates"
+            Unresolved(
+                f"`quorum = {quorum}` has no effect: with secure aggregation, a round needs `min_clients = "
+                f"{privacy.min_clients}` updates"
+            )
         )
     if privacy.members is None and find_proofs(recipe.exchange) is not None:
         found.append(
-            "across machines, clients accept the first key holder's key that the server sends, so a malicious server"
-            " could send its own key and read their rows; `members` in [privacy] prevents it"
+            Expense(
+                "across machines, clients accept the first key holder's key that the server sends,"
+                " so a malicious server"
+                " could send its own key and read their rows; `members` in [privacy] prevents it"
+            )
         )
     if privacy.min_clients == 2:
         found.append(
-            "with `min_clients = 2`, a sum may contain only two updates, so each of these clients can compute the"
-            " other's; `min_clients = 3` in [privacy] prevents it"
+            Expense(
+                "with `min_clients = 2`, a sum may contain only two updates, so each of these clients can compute the"
+                " other's; `min_clients = 3` in [privacy] prevents it"
+            )
         )
     return found
 
@@ -153,10 +161,6 @@ def _describe_participation_limits(recipe: Recipe) -> list[tuple[str, str]]:
     lines = [("samples", f"at least {least:g} per client: an update of very few samples may reveal them")]
     smallest = recipe.program.keywords.get("quorum", recipe.program.keywords.get("buffer", 1))
     if smallest == 1 and not recipe.privacy.secure_aggregation:
-        lines.append(
-            (
-                "warning",
-                "a round with a single client reveals its update to everyone, as the difference between two models",
-            )
-        )
+        text = "a round with a single client reveals its update to everyone, as the difference between two models"
+        lines.append(("warning", Expense(text)))
     return lines + [("warning", each) for each in describe_weak_settings(recipe)]

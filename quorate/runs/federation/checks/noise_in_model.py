@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 
 from quorate.core.errors import RecipeError
-from quorate.core.log import Problem
+from quorate.core.warning_kinds import DataLimit, Unresolved
 from quorate.federated.local import plain_lr
 from quorate.federated.private_updates import batch_size_and_steps
 from quorate.privacy.differential.accounting import Release, epsilon, noise_for
@@ -60,7 +60,7 @@ def _describe_client_noise(recipe: Recipe, training: Training) -> str:
     power = 1 if settings.noise in ("central", "tree") else 2
     if least / recipe.workers > _LONG:
         needed = recipe.workers * (least / recipe.workers) ** power
-        return Problem(
+        return DataLimit(
             f"{text}. No setting changes that with {recipe.workers} clients: hiding a whole client takes about"
             f" {_format_two_digits(needed)} clients. Protect their examples instead: `example_clip_norm = 1.0` and"
             " `example_noise_multiplier = 1.0` in [privacy], without `clip_norm` and `noise_multiplier`",
@@ -73,7 +73,7 @@ def _describe_client_noise(recipe: Recipe, training: Training) -> str:
     less = settings.noise_multiplier / ratio
     if less > _LEAST_NOISE and (cost := epsilon(expected_releases(recipe, less), settings.delta)) <= limit:
         remedy = f"`noise_multiplier = {less:.2g}`, with an epsilon of {cost:.2g}, or {remedy}"
-    return Problem(f"{text}; {remedy}, would make up for it")
+    return Unresolved(f"{text}; {remedy}, would make up for it")
 
 
 def _describe_example_noise(recipe: Recipe, training: Training) -> str:
@@ -88,7 +88,7 @@ def _describe_example_noise(recipe: Recipe, training: Training) -> str:
     if ratio <= _LONG_FOR_EXAMPLES:
         return text
     more = ratio / _LONG_FOR_EXAMPLES
-    return Problem(
+    return Unresolved(
         f"{text}; about {_format_two_digits(samples * more)} examples per client, in batches of"
         f" {_format_two_digits(batch * more)}, or a"
         " model with fewer trained parameters, would make up for it",

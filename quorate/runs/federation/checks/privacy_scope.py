@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from quorate.core.log import Problem
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.federated.differential_privacy_checks import check_encoding
 from quorate.federated.example_checks import check_examples, try_private_step
 from quorate.federated.private_mean import private_mean
@@ -68,9 +68,9 @@ def _describe_example(recipe: Recipe, training: Training) -> str:
     return sample(recipe.tables["task"], training.task.tokens)
 
 
-def collect_privacy_warnings(recipe: Recipe, training: Training) -> list[str]:
+def collect_privacy_warnings(recipe: Recipe, training: Training) -> list[WarningText]:
     """Return warnings about a too large delta, and about identical samples that may be copies of one example."""
-    settings, data, found = recipe.privacy, training.task.train, list[str]()
+    settings, data, found = recipe.privacy, training.task.train, list[WarningText]()
     counts = {"clients": recipe.workers} if settings.noise_multiplier else {}
     if settings.example_noise_multiplier:
         counts["examples"] = len(data)
@@ -78,7 +78,7 @@ def collect_privacy_warnings(recipe: Recipe, training: Training) -> list[str]:
     if count and (settings.delta * count >= 1 or settings.delta > LARGEST_DELTA):
         share = f"{100 * settings.delta:.2g} % of the {unit}"
         found.append(
-            Problem(
+            Expense(
                 f"`delta` = {settings.delta:g} is too large: a method that publishes the data of {share} has this delta"
                 f" with epsilon 0; type `delta = {min(1e-5, 10.0 ** -len(str(count))):g}` in [privacy]"
             )
@@ -87,7 +87,7 @@ def collect_privacy_warnings(recipe: Recipe, training: Training) -> list[str]:
     if groups:
         among = f"{compared:,} training samples{'' if compared == len(data) else ' that were compared'}"
         found.append(
-            Problem(
+            Expense(
                 f"{sum(groups):,} of {among} are identical to another one (groups of identical samples:"
                 f" {len(groups):,}; samples in the largest: {max(groups):,}); epsilon holds for each copy, so that an"
                 " example with several copies, as after oversampling, is protected much less"

@@ -15,6 +15,7 @@ from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.core.shared_state import FingerprintFile
+from quorate.core.warning_kinds import SpeedLimit
 from quorate.engines.grpc.relay.client import Participation, RelayClient
 from quorate.engines.grpc.relay.node import RelayNode
 from quorate.engines.grpc.relay.protocol import _RECOVERS, Finished
@@ -112,7 +113,7 @@ async def run_rank(
         require_mps_support(recipe)
     if device is None and recipe.processes.device != "cpu":
         log(
-            Problem(
+            SpeedLimit(
                 "computing on the CPU: in a federation, each site chooses its device with --device, not in [processes]"
             )
         )

@@ -73,9 +73,9 @@ def test_clients_that_miss_each_deadline_are_forecast():
     assert '`late = "buffer"` in [program]' in said('deadline = "9 s"', int(upload))
     pairwise = 'secure_aggregation = "pairwise"'
     assert "buffer" not in said('deadline = "9 s"', int(upload), f"{pairwise}\nmin_clients = 2")
-    assert said('deadline = "9 s"', int(upload), pairwise) == ""  # the round waits for all three
+    assert said('deadline = "9 s"', int(upload), pairwise) is None  # the round waits for all three
     for program in ('deadline = "10 s"', 'deadline = "9 s"\nlate = "buffer"', ""):
-        assert said(program, int(upload)) == ""
+        assert said(program, int(upload)) is None
 
 
 def test_who_can_read_names_the_measures_of_each_client():
