@@ -13,6 +13,7 @@ import torch
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
 from quorate.core.log import print_event
+from quorate.core.warning_kinds import DataLimit
 from quorate.loops.columns.exact import compute_exactly
 from quorate.loops.columns.prepared import Preparation, PreparedColumns
 from quorate.loops.columns.privacy_check import note_use
@@ -82,7 +83,7 @@ def prepare_columns(
         numeric = [each for each in list_names(table) if str(each) not in others]
     guarantee = None if privacy is None else privacy._settings
     request = read_request(numeric, categorical, target, min_count=min_count, workers=workers or 1, privacy=guarantee)
-    own = read_columns(Table(table), request, warn_in_script)
+    own = read_columns(Table(table), request, print_event)
     owners = _find_people(people, privacy, own.rows)
     if federation is None:
         stages = compute_exactly(request, own, owners)
@@ -95,7 +96,9 @@ def prepare_columns(
             request, own, owners, privacy, Options(federation, members, run, timeout or _TIMEOUT)
         )
     for name in (name for name, mean in found.statistics.means.items() if mean is None):
-        warn_in_script(f"fewer than {min_count} people have a value of `{name}`, so that input is 0 in all rows")
+        warn_in_script(
+            DataLimit(f"fewer than {min_count} people have a value of `{name}`, so that input is 0 in all rows")
+        )
     note_use(request, is_loaded=False)
     return PreparedColumns(found)
 

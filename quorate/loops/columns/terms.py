@@ -94,14 +94,14 @@ class OwnColumns(NamedTuple):
         return digest_of_json([self.rows, numbers, categories]).hex()
 
 
-def read_columns(table: Table, request: Request, warn: Callable[[str], None]) -> OwnColumns:
-    """Return a party's columns, and warn of the values that the request excludes.
+def read_columns(table: Table, request: Request, log: Callable[[str], None]) -> OwnColumns:
+    """Return a party's columns, and log the values that the request excludes.
 
     Raises:
         DataError: If the table is evidently not the one that was meant, since the run would keep the result.
     """
-    numbers = {name: _read_numbers(table, name, request, warn) for name in request.numeric}
-    categories = {name: _read_categories(table, name, request, warn) for name in request.categorical}
+    numbers = {name: _read_numbers(table, name, request, log) for name in request.numeric}
+    categories = {name: _read_categories(table, name, request, log) for name in request.categorical}
     has_numbers = any(not np.isnan(each).all() for each in numbers.values())
     if not has_numbers and not any(map(any, categories.values())):
         problem = f"all values of its {table.rows:,} rows are missing" if table.rows else "it has no rows"
@@ -111,23 +111,23 @@ def read_columns(table: Table, request: Request, warn: Callable[[str], None]) ->
     return OwnColumns(table.rows or 0, numbers, categories)
 
 
-def _read_numbers(table: Table, name: str, request: Request, warn: Callable[[str], None]) -> NDArray[np.float64]:
+def _read_numbers(table: Table, name: str, request: Request, log: Callable[[str], None]) -> NDArray[np.float64]:
     values = table.read_numbers(name)
     bounds = request.numeric[name]
     if bounds is None:
         return values
     outside = int((values < bounds[0]).sum() + (values > bounds[1]).sum())
-    if request.privacy is not None and 0 < outside == (~np.isnan(values)).sum():
+    if 0 < outside == (~np.isnan(values)).sum():
         raise DataError(
             f"all {outside:,} values of `{name}` are outside its bounds {bounds}",
             "convert them to the unit of the bounds; if they are right, clip them to the bounds yourself",
         )
     if outside:
-        warn(f"{outside:,} values of `{name}` are outside its bounds {bounds}, and count as the nearer bound")
+        log(f"{outside:,} values of `{name}` are outside its bounds {bounds}, and count as the nearer bound")
     return values.clip(*bounds)
 
 
-def _read_categories(table: Table, name: str, request: Request, warn: Callable[[str], None]) -> list[str | None]:
+def _read_categories(table: Table, name: str, request: Request, log: Callable[[str], None]) -> list[str | None]:
     texts = table.read_categories(name)
     listed = request.categorical[name]
     if listed is None:  # all parties must give a category the same name
@@ -139,7 +139,7 @@ def _read_categories(table: Table, name: str, request: Request, warn: Callable[[
         return values
     kept = [each if each in known else None for each in values]
     problem = f"{len(others):,} values of `{name}`, such as {others[0]!r:.40}, are not listed"
-    if request.privacy is not None and (name == request.target or not any(kept)):
+    if not any(kept) or (request.privacy is not None and name == request.target):
         raise DataError(problem, f"convert them to one of {list(listed)!r:.200}, or to None, or remove their rows")
-    warn(f"{problem}, and count as missing")
+    log(f"{problem}, and count as missing")
     return kept

@@ -92,7 +92,7 @@ class DifferentialPrivacy:
     Args:
         epsilon: The limit for all that a party's ledger has recorded: the preparation, this run, and earlier runs.
             If the ledger has a lower limit of the party's officer, that one holds.
-        delta: The delta of (epsilon, delta)-differential privacy; it should be below 1 / the number of people.
+        delta: The delta of (epsilon, delta)-differential privacy; it must be below 1 / the number of people.
         share: The part of that budget which this run may spend. With 0.2, five such runs fit, as for tuning.
         epochs: The passes over the loader. None takes them from `steps=`, or from the `range` around the loop.
         max_grad_norm: The norm to which the gradient of each row, or of each person, is clipped.

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from math import ceil, sqrt
 from typing import Protocol
 
-from quorate.core.errors import QuorateError, RunError
+from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.warning_kinds import Expense
 from quorate.loops.parties.party import Party
 from quorate.loops.privacy.account import Account, Releases, choose_preparation_noise, suggest_batch_size
 from quorate.loops.privacy.guarantee import DifferentialPrivacy
@@ -27,11 +28,25 @@ class Agreements(Protocol):
     def workers(self) -> int:
         """The parties for which the noise of a validation is divided."""
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether the run had made steps when this process joined it."""
+
     def count_people(self, people: int) -> int:
         """Return those of all parties with which the run has begun."""
 
     def find_largest(self, name: str, bids: Sequence[float]) -> Sequence[float] | None:
         """Return the largest of all parties' positive bids, once in a run; None if a party has bid 0."""
+
+
+def require_small_delta(delta: float, people: int) -> None:
+    """Raise a `RecipeError` if publishing the rows of a random person would satisfy the guarantee."""
+    if delta * people >= 1:
+        raise RecipeError(
+            f"`delta` is {delta:g}, which would allow to reveal some of the {people:,} people outright",
+            f"give all parties delta={0.1 / people:.0e} or less, far below 1 / the people of all parties, and start the"
+            " server with another --out",
+        )
 
 
 class Payments:
@@ -82,6 +97,8 @@ class Payments:
                 "give all parties the batch size and the epochs of one machine with all the data",
             )
         pooled = self._sums.count_people(people)
+        if not self._sums.has_begun:  # a training of 0.9 may go on
+            require_small_delta(settings.delta, pooled)
         release = Release(0.0, "poisson", drawn, party.rows)
         validations = ceil(epochs) + 1
         noise, validation_noise = self._agree_on_noise(release, steps, validations)
@@ -145,21 +162,20 @@ class Payments:
         larger = suggest_batch_size(settings, release.noise_multiplier, release.among, epochs)
         if larger is not None and larger > release.drawn:
             self._party.warn(
-                f"a batch size of {release.drawn:.0f} is too small for this epsilon: the training gets over twice the"
-                f" noise that it would with large batches, and may learn little. Use a batch size of about {larger},"
-                " and a higher learning rate for the fewer steps"
-            )
-        if settings.delta * plan.people >= 1:
-            self._party.warn(
-                f"`delta` is {settings.delta:g}, which would allow to reveal some of the {plan.people:,} people"
-                f" outright; use at most {0.1 / plan.people:.0e}"
+                Expense(
+                    f"a batch size of {release.drawn:.0f} is too small for this epsilon: the training gets over"
+                    " twice the noise that it would with large batches, and may learn little. Use a batch size"
+                    f" of about {larger}, and a higher learning rate for the fewer steps"
+                )
             )
 
     def pay(self, parties: int) -> bool:
         """Record a step whose noise some parties share; return False if it does not fit."""
         assert self.plan is not None
         if not self.can_pay:
-            self._party.warn(f"{self.account.describe()}, so the loop's further steps lack its rows. {self._explain()}")
+            self._party.warn(
+                Expense(f"{self.account.describe()}, so the loop's further steps lack its rows. {self._explain()}")
+            )
             return False
         self.account.charge(self.plan.release, parties, "step")
         self.paid += 1
@@ -170,7 +186,9 @@ class Payments:
     def warn_of_end(self) -> None:
         """Say that too few parties can pay for another step."""
         who = "other parties have spent their `epsilon`" if self.can_pay else self.account.describe()
-        self._party.warn(f"{who}, so the loop's further steps have no update, and cost nothing. {self._explain()}")
+        self._party.warn(
+            Expense(f"{who}, so the loop's further steps have no update, and cost nothing. {self._explain()}")
+        )
 
     def _explain(self) -> str:
         return (

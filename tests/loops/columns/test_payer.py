@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import quorate
-from quorate.core.errors import RunError
+from quorate.core.errors import RecipeError, RunError
 from quorate.loops.columns.request import read_request
 from quorate.loops.columns.tables import Table
 from quorate.loops.columns.terms import read_columns
@@ -61,6 +61,14 @@ def test_a_preparation_for_more_than_the_officers_limit_is_refused(account):
     account.limit /= 2
     with pytest.raises(RunError, match=f"give all parties epsilon={account.limit:g}"):
         send(start(account), "b", "c")
+    assert not account.charges
+
+
+def test_a_preparation_whose_delta_would_reveal_a_person_is_refused(account):
+    request = REQUEST.model_copy(update={"privacy": quorate.DifferentialPrivacy(1, 0.05)._settings})
+    own = read_columns(Table({"age": AGES, "ward": AGES // 50}), request, print)
+    with pytest.raises(RecipeError, match="some of the 23 people"):
+        send(payer.Payer(account, request, own, PEOPLE), "b", "c")
     assert not account.charges
 
 

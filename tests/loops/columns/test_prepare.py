@@ -168,13 +168,16 @@ def test_a_private_training_refuses_exact_columns_unless_they_are_loaded_public_
 def test_one_person_moves_the_noisy_sum_by_no_more_than_the_noise_assumes():
     request = read_request({"a": (0, 1), "b": (-5, 5)}, {"c": ["x", "y"]}, None)
     draws = np.random.default_rng(0)
+    other = {"a": [0.5], "b": [1.0], "c": ["x"]}  # a party whose values are all outside the bounds is refused
+    before = noisy.sum_columns(request, read(other, request), [0])
     lengths = []
     for _ in range(200):
         rows = draws.integers(1, 4)
         table = {name: draws.choice([-9, 0, 0.3, 9, np.nan], rows) for name in "ab"} | {
             "c": draws.choice(["x", "y"], rows)
         }
-        lengths.append(np.linalg.norm(noisy.sum_columns(request, read(table, request), [0] * rows)))
+        both = {name: [*other[name], *table[name]] for name in other}
+        lengths.append(np.linalg.norm(noisy.sum_columns(request, read(both, request), [0] + [1] * rows) - before))
     assert max(lengths) == pytest.approx(noisy.find_deviation(request, 1.0))
 
 
@@ -219,8 +222,8 @@ PRIVATE = {"privacy": quorate.DifferentialPrivacy(1, 1e-5), "federation": "unuse
         ({"a": [1]}, {"categorical": ["a"], **PRIVATE}, "list those that any party may have"),
         ({"a": []}, {"numeric": {"a": (0, 1)}, **PRIVATE}, "it has no rows"),
         ({"a": [None], "b": [" "]}, {"categorical": ["b"]}, "all values of its 1 rows are missing"),
-        ({"a": [170, 180, None]}, {"numeric": {"a": (1, 2.2)}, **PRIVATE}, "all 2 values of `a` are outside"),
-        ({"a": ["F", "M"]}, {"categorical": {"a": ["f", "m"]}, **PRIVATE}, "such as 'F', are not listed"),
+        ({"a": [170, 180, None]}, {"numeric": {"a": (1, 2.2)}}, "all 2 values of `a` are outside"),
+        ({"a": ["F", "M"]}, {"categorical": {"a": ["f", "m"]}}, "such as 'F', are not listed"),
         ({"y": [1, 2]}, {"categorical": {"y": [0, 1]}, "target": "y", **PRIVATE}, "such as '2', are not listed"),
         ({"a": [1]}, {"privacy": PRIVATE["privacy"]}, "needs the masks of a server"),
     ],
@@ -230,9 +233,9 @@ def test_a_wrong_call_names_its_cause(table, arguments, problem):
         quorate.prepare_columns(table, **arguments)
 
 
-def test_bounds_hold_for_the_statistics_and_for_the_inputs():
-    with pytest.warns(QuorateWarning, match="1 values of `a` are outside"):
-        columns = quorate.prepare_columns({"a": [0, 99]}, numeric={"a": (0, 10)}, min_count=1)
+def test_bounds_hold_for_the_statistics_and_for_the_inputs(capsys):
+    columns = quorate.prepare_columns({"a": [0, 99]}, numeric={"a": (0, 10)}, min_count=1)
+    assert "1 values of `a` are outside" in capsys.readouterr().err
     assert columns.transform({"a": [-50, 5, 99]}).flatten().tolist() == [-1, 0, 1]
 
 

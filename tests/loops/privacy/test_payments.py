@@ -9,9 +9,10 @@ import torch
 from torch import nn
 
 import quorate
-from quorate.core.errors import QuorateWarning, RunError
+from quorate.core.errors import QuorateWarning, RecipeError, RunError
 from quorate.loops.federation.member.home import open_account
 from quorate.loops.federation.member.invitation import Invitation
+from quorate.loops.privacy import payments
 from quorate.privacy.differential.accounting import Release
 from tests.loops.privacy.runs import DELTA, add_up, read_charges, start, train
 
@@ -54,6 +55,30 @@ def test_nobody_pays_if_one_party_has_nothing_left(world):
     world.run(raises=False)
     assert all(isinstance(each.error, RunError) and "`epsilon`" in str(each.error) for each in machines)
     assert not any(map(list_steps, range(3)))
+
+
+def test_nobody_pays_if_delta_is_too_large_for_the_people_of_all_parties(world):
+    machines = start(world, privacy={"delta": 0.01})  # each has 40 rows
+    world.run(raises=False)
+    assert all(isinstance(each.error, RecipeError) and "the 120 people" in str(each.error) for each in machines)
+    assert not any(map(list_steps, range(3)))
+
+
+@pytest.mark.slow
+def test_a_training_that_has_begun_with_a_large_delta_goes_on(world, monkeypatch):
+    settings = {"privacy": {"delta": 0.01}}
+    require = payments.require_small_delta
+    monkeypatch.setattr(payments, "require_small_delta", lambda *_: None)
+
+    def fail(run):
+        if run.machine is machines[2] and len(run.batches) == 7:
+            monkeypatch.setattr(payments, "require_small_delta", require)
+            world.after(0.05, run.machine.kill)
+            world.start(train, 2, at=world.now + 1, **settings)
+
+    machines = start(world, after_step=fail, **settings)
+    world.run()
+    assert len(list_steps(2)) > 7
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from quorate.loops.columns.noisy import compute_with_noise, sum_columns
 from quorate.loops.columns.request import Request
 from quorate.loops.columns.terms import OwnColumns, Stages
 from quorate.loops.privacy.account import Account, choose_preparation_noise
+from quorate.loops.privacy.payments import require_small_delta
 from quorate.network.frames import Digest
 from quorate.privacy.differential.accounting import Release
 from quorate.privacy.differential.randomness import Randomness, keyed_stream
@@ -55,6 +56,8 @@ class Payer:
         self._account = account
         self._parties = request.workers
         self._epsilon = request.privacy.epsilon
+        self._delta = request.privacy.delta
+        self._people = len(set(people))
         self._release = Release(choose_preparation_noise(request.privacy))
         self._compute = partial(compute_with_noise, request, own, people, self._release.noise_multiplier)
         self._path = account.path.with_name(f"{account.path.name}.prepared")
@@ -62,7 +65,7 @@ class Payer:
         self._receipts = self._read()
         self._secret = bytes.fromhex(self._receipts.secret)
         sums = sum_columns(request, own, people).tolist()
-        term = [request.model_dump_json(), self._release.noise_multiplier, own.rows, len(set(people)), sums]
+        term = [request.model_dump_json(), self._release.noise_multiplier, own.rows, self._people, sums]
         self.ticket = hmac.digest(self._secret, digest_of_json(term), "sha256").hex()
 
     def _read(self) -> _Receipts:
@@ -80,11 +83,12 @@ class Payer:
         """Return the stages of the sum with all parties' tickets, which pay once they are started.
 
         Raises:
-            RunError: If this party can't pay for that sum.
+            QuorateError: If this party can't pay for that sum, or `delta` is too large.
         """
         self._write()  # others will pay for this ticket, so its secret must outlast a restart
         name = digest_of_json(sorted(tickets)).hex()
         if name not in self._receipts.paid:
+            require_small_delta(self._delta, self._people)  # the other parties' people are not known yet
             if self._account.limit < self._epsilon:  # all parties' noise follows from the script's
                 raise RunError(
                     f"`epsilon` is {self._epsilon:g}, but the ledger `{self._account.path}` has the officer's limit of"

@@ -138,6 +138,11 @@ class PrivateParty(FederatedParty):
         """See `Agreements`."""
         return self._connection.settings.workers
 
+    @property
+    def has_begun(self) -> bool:
+        """See `Agreements`."""
+        return self._connection.first_step > 0
+
     def count_people(self, people: int) -> int:
         """See `Agreements`. Each party sets a bit in the sum, by which it knows after a restart that it was counted."""
         word, bit = divmod(self._connection.number % (_SEAT_WORDS * _SEAT_BITS), _SEAT_BITS)
