@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from quorate.core.errors import DataError
 from quorate.core.extras import require
 from quorate.core.files import write_atomically
+from quorate.core.warning_kinds import DataLimit
 from quorate.loops.columns.encoder import ColumnEncoder
 from quorate.loops.columns.privacy_check import note_use
 from quorate.loops.columns.request import Request
@@ -181,8 +182,10 @@ class PreparedColumns:
         others = [each for each in values if each is not None and each not in places]
         if others and column != self._target:
             warn_in_script(
-                f"{len(others):,} values of `{column}`, such as {others[0]!r:.40}, are too rare or unknown, and are"
-                " encoded as missing"
+                DataLimit(
+                    f"{len(others):,} values of `{column}`, such as {others[0]!r:.40}, are too rare or unknown, and are"
+                    " encoded as missing"
+                )
             )
         return np.array([places.get(each or "", -1) for each in values], dtype=np.int64)
 

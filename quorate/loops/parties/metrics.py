@@ -13,6 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from quorate.core.errors import QuorateError, suggestion
+from quorate.core.warning_kinds import DataLimit, Expense, WarningText
 from quorate.loops.log import is_name, is_number
 from quorate.loops.parties.binned import MOST_WORDS, Binning, count_words, find_last_stage
 from quorate.loops.parties.noisy_counts import Counts
@@ -173,7 +174,7 @@ def _find_means(own: OwnMetrics, count_noisy: Callable[[Party, int], Counts | No
     withheld = dict.fromkeys(alone, Mean(Withheld(nan), 0, 0))
     if party.keeps_steps:
         party.log(f"on this party's {own.rows:,} held-out rows, {_describe(alone)}")
-        party.warn("with Opacus, no metric leaves a party, so `pool_metrics` returns NaN")
+        party.warn(Expense("with Opacus, no metric leaves a party, so `pool_metrics` returns NaN"))
         return withheld
     own = own._replace(is_of_own_model=has_own_model())
     if party.weigh_held_out is None:
@@ -244,31 +245,31 @@ def _pool(party: Party, own: OwnMetrics, alone: Mapping[str, Mean]) -> dict[str,
         problem = _FEWER_ROWS.format(present=pooled.parties, parties=pooled.parties + pooled.absent)
     if problem:
         party.log(f"this validation has no pooled result; {here} held-out rows")
-        party.warn(f"`pool_metrics` returns NaN, since {problem}")
+        party.warn(Expense(f"`pool_metrics` returns NaN, since {problem}"))
         return {}
     party.log(f"{pooled.note}: {describe_means(pooled.means, pooled.rows, pooled.parties)}; {here}")
     counted = {each.form.name for each in own.counted}
     for name, mean in pooled.means.items():
         if mean.noise is not None and mean.value is None:
-            party.warn(f"`pool_metrics` returns NaN for `{name}`, since {_DROWNED}")
+            party.warn(DataLimit(f"`pool_metrics` returns NaN for `{name}`, since {_DROWNED}"))
         elif name in counted and mean.value is None:
-            party.warn(f"`pool_metrics` returns NaN for `{name}`, since {_UNDEFINED}")
+            party.warn(DataLimit(f"`pool_metrics` returns NaN for `{name}`, since {_UNDEFINED}"))
         elif text := _describe_gap(name, mean, pooled):
             party.warn(text)
     return dict(pooled.means)
 
 
-def _describe_gap(name: str, mean: Mean, pooled: Pooled) -> str:
-    """Return the warning for a metric that lacks some of its validation's rows; "" if it has all."""
+def _describe_gap(name: str, mean: Mean, pooled: Pooled) -> WarningText | None:
+    """Return the warning for a metric that lacks some of its validation's rows; None if it has all."""
     counts = {"lacking": max(1, pooled.parties - mean.parties), "parties": pooled.parties}
     if mean.value is not None:
-        return "" if mean.rows == pooled.rows else _PARTLY_POOLED.format(name=name, **counts)
-    why = _HIDDEN.format(**counts)
+        return None if mean.rows == pooled.rows else DataLimit(_PARTLY_POOLED.format(name=name, **counts))
+    text = f"`pool_metrics` returns NaN for `{name}`, since"
     if mean.is_infinite:
-        why = "it is infinite at a party"
-    elif not mean.parties:
-        why = "no party has a value for it"
-    return f"`pool_metrics` returns NaN for `{name}`, since {why}"
+        return DataLimit(f"{text} it is infinite at a party")
+    if not mean.parties:
+        return DataLimit(f"{text} no party has a value for it")
+    return Expense(f"{text} {_HIDDEN.format(**counts)}")
 
 
 def describe_means(means: Mapping[str, Mean], rows: int, parties: int) -> str:

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError, suggestion
+from quorate.core.warning_kinds import Expense
 from quorate.loops.parties import noisy_counts
 from quorate.loops.parties.binned import UNIT, Rows
 from quorate.loops.parties.party import Party
@@ -105,19 +106,19 @@ def count_poolable(
     assert party.weigh_held_out is not None
     weights = party.weigh_held_out(people, rows)
     if weights is None:
-        party.warn(_NO_PEOPLE)
+        party.warn(Expense(_NO_PEOPLE))
         return None
     metrics = []
     for name in means:
         if name not in columns or name not in bounds:
-            party.warn(_UNBOUNDED.format(name=name, **_OF_NUMBERS))
+            party.warn(Expense(_UNBOUNDED.format(name=name, **_OF_NUMBERS)))
             continue
         values = columns[name]
         metrics.append((_bound_values(name, values, bounds[name]), weights * ~values.isnan()))
     for name, each in predictions.items():
         named = each._name_rows(name)
         if named.form.kind == "c_index" and name not in bounds:
-            party.warn(_UNBOUNDED.format(name=name, **_OF_TIMES))
+            party.warn(Expense(_UNBOUNDED.format(name=name, **_OF_TIMES)))
             continue
         form = named.form._replace(bounds=bounds.get(name))
         metrics.append((Rows(form, named.columns), weights * ~each._is_nan))

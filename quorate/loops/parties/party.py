@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.loops.parties.batch_norm import list_batch_norms, refuse_batch_norm
 from quorate.loops.parties.sums import Sums
 from quorate.training.step_response import StepResponse
@@ -107,7 +108,7 @@ class Party:
         own: OwnData | None,
         sums: Sums,
         max_gain: float | None,
-        warn: Callable[[str], None],
+        warn: Callable[[WarningText], None],
         log: Callable[[str], None],
     ) -> None:
         self.own = own
@@ -171,7 +172,7 @@ class Party:
         self._steps_with_fewer = self._steps_with_fewer + 1 if present < self.parties else 0
         if self._steps_with_fewer == _FORGETTING_STEPS:
             text = _FEWER_WORKERS if self.own is None else _FEWER_PARTIES
-            self.warn(text.format(steps=_FORGETTING_STEPS, present=present, parties=self.parties))
+            self.warn(Expense(text.format(steps=_FORGETTING_STEPS, present=present, parties=self.parties)))
 
     def are_equal(self, name: str, number: int) -> bool:
         """Return whether all parties have the same number; a server learns only their sum, and the answer."""

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.parties.party import Party
 from quorate.loops.script.checksums import compute_checksums
 from quorate.loops.script.sharding import is_sharded
@@ -39,11 +40,14 @@ def tell_of_outside_parameters(model: nn.Module, optimizers: Sequence[Optimizer]
     outside = describe_outside(model, _list_trained(optimizers))
     if not outside:
         return
-    tell = party.log if party.own is None else party.warn
-    tell(
+    text = (
         f"the optimizer has {outside} outside `model`, and the workers share all that it trains; {PERSONAL}. To share"
         " it without this message, pass `torch.nn.ModuleList([model, layer])` as the model"
     )
+    if party.own is None:
+        party.log(text)
+    else:
+        party.warn(Unresolved(text))
 
 
 def compare_ranks(model: nn.Module, optimizers: Sequence[Optimizer], party: Party, gather: Gather) -> None:
@@ -64,7 +68,7 @@ def compare_ranks(model: nn.Module, optimizers: Sequence[Optimizer], party: Part
             problem = f"the run takes the model of rank 0, but rank {rank} has {difference.text}"
             if difference.is_fatal:
                 raise QuorateError(problem, difference.remedy)
-            party.warn(f"{problem}; unless you mean that, {difference.remedy}")
+            party.warn(Unresolved(f"{problem}; unless you mean that, {difference.remedy}"))
     if party.own is not None and not any(map(is_sharded, model.parameters())):
         _compare_frozen_values(model, optimizers, party, gather)
 
@@ -78,6 +82,8 @@ def _compare_frozen_values(model: nn.Module, optimizers: Sequence[Optimizer], pa
     names = [name for place, name in enumerate(frozen) if any(each[place] != first[place] for each in others)]
     if names:
         party.warn(
-            f"the parties have different values of {name_some(names)}, which they don't train together, and all get"
-            f" those of rank 0; load the same weights at all parties, or, {PERSONAL}"
+            Unresolved(
+                f"the parties have different values of {name_some(names)}, which they don't train together, and all get"
+                f" those of rank 0; load the same weights at all parties, or, {PERSONAL}"
+            )
         )

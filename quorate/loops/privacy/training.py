@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.parties.party import Party
 from quorate.loops.privacy.batches import Batch, Sampler, read_batch_size
 from quorate.loops.privacy.gradients.clipped_sum import ClippedSum
@@ -158,7 +159,9 @@ class PrivateTraining:
                 "step after equally many batches, as by `if (index + 1) % accumulation == 0`",
             )
         if self._sum.has_dropped:
-            self._party.warn("the gradient of a row is not finite, and counts as zero; look for NaN in the data")
+            self._party.warn(
+                Unresolved("the gradient of a row is not finite, and counts as zero; look for NaN in the data")
+            )
         assert self.payments.plan is not None
         return Clipped(total, " ".join(dict.fromkeys(models)), self.payments.plan, self._sum.scale)
 

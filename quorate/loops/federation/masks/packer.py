@@ -9,6 +9,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.loops.federation.masks.holder import Holder, add_masks
 from quorate.loops.federation.masks.own_skew import OwnSkew
 from quorate.loops.federation.masks.words import (
@@ -76,7 +77,7 @@ class MaskingPacker(Packer):
         self,
         holder: Holder,
         has_own_weights: bool,
-        warn: Callable[[str], None],
+        warn: Callable[[WarningText], None],
         get_factor: Callable[[], float] = lambda: 1.0,
     ) -> None:
         self._get_factor = get_factor
@@ -155,7 +156,9 @@ class MaskingPacker(Packer):
             terms = max(self._terms.values(), key=lambda each: each.committee)
             name, values = self._numbers.popitem()
             if not (values.abs() <= _LARGEST_NUMBER).all():
-                self._warn(f"`{name.removeprefix(LOGGED)}` exceeds {_LARGEST_NUMBER:g}, so the server does not get it")
+                self._warn(
+                    Expense(f"`{name.removeprefix(LOGGED)}` exceeds {_LARGEST_NUMBER:g}, so the server does not get it")
+                )
                 continue
             words = add_masks((encode_numbers(values),), name.encode(), terms.holders, self._holder.begin_upload())
             masked[name] = (torch.tensor([terms.committee], device="cpu"), *words)
@@ -177,7 +180,9 @@ class MaskingPacker(Packer):
                     renewed.append(fragment)
                 self._terms[fragment] = terms
         if self._last_steps.intersection(renewed):
-            self._warn("the last sum has failed, so the model lacks this worker's steps since the round before")
+            self._warn(
+                Expense("the last sum has failed, so the model lacks this worker's steps since the round before")
+            )
         return renewed
 
     def note_merge(self, fragment: int, own: Change, update: Update) -> None:

@@ -14,6 +14,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from quorate.core.errors import RunError
 from quorate.core.terminal import escape_line
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.loops.federation.member.model_parts import ModelParts
 from quorate.loops.federation.parties import terms
 from quorate.loops.federation.parties.fingerprints import compute_fingerprint
@@ -62,7 +63,7 @@ class Validator:
         script: WatchedScript,
         parts: ModelParts,
         team: Team,
-        warn: Callable[[str], None],
+        warn: Callable[[WarningText], None],
         log: Callable[[str], None],
     ) -> None:
         self._sums = sums
@@ -340,4 +341,4 @@ class Validator:
     def close(self) -> None:
         """Write what the script has saved while it repeated earlier validations, unless it has missed the best one."""
         for path in self._saves.end(keeps=self._knows_best):
-            self._warn(_DROPPED_SAVES.format(path=path))
+            self._warn(Expense(_DROPPED_SAVES.format(path=path)))

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 from torch.optim import Optimizer
 
+from quorate.core.warning_kinds import Expense, Unresolved, WarningText
 from quorate.loops.script.clock import Clock
 from quorate.loops.step.shared_rates import are_near, describe_difference, queue_rates
 from quorate.programs.rounds.messages import Schedule, State
@@ -27,7 +28,7 @@ class ClockSchedule:
     """
 
     def __init__(
-        self, clock: Clock, optimizers: Sequence[Optimizer], worker: int, step: int, warn: Callable[[str], None]
+        self, clock: Clock, optimizers: Sequence[Optimizer], worker: int, step: int, warn: Callable[[WarningText], None]
     ) -> None:
         self._clock = clock
         self._optimizers = optimizers
@@ -69,14 +70,20 @@ class ClockSchedule:
             self._rates = common.rates
             if self._constant % _FEWEST_CONSTANT == 0:
                 its, theirs = describe_difference(own, common.rates)
-                self._warn(f"this worker trains at the run's learning rate {theirs}, though its script sees {its}")
+                self._warn(
+                    Unresolved(f"this worker trains at the run's learning rate {theirs}, though its script sees {its}")
+                )
         return self._rates
 
     def follow(self, step: int, state: State, gain: float) -> None:
         """Tell the clock how far the run is after a number of its steps, of which each is now worth `gain`."""
         clock = self._clock
         if step < self._step:
-            self._warn("the run has gone back to an earlier model, but a script's clock can't; start this worker again")
+            self._warn(
+                Expense(
+                    "the run has gone back to an earlier model, but a script's clock can't; start this worker again"
+                )
+            )
         clock.credit += gain * max(0, step - self._step - 1)  # which the others have made without this worker
         common = state.schedule
         clock.due = 0.0

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import get_parameter_table
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.federation.parties.terms import wants_exact
 from quorate.loops.federation.parties.validator import Validator
 from quorate.loops.federation.worker.connection import Connection
@@ -59,8 +60,10 @@ class ServerModel:
             self._script.check_writes(number, is_last=True)
             if writes.written and not (settings.always_shares and wants_exact(settings)):
                 self._run.warn(
-                    f"the script writes to `{min(writes.written)}`, but the server's last model is made of compressed"
-                    " changes, so it has those values only roughly; write them again after the loop"
+                    Unresolved(
+                        f"the script writes to `{min(writes.written)}`, but the server's last model is made of"
+                        " compressed changes, so it has those values only roughly; write them again after the loop"
+                    )
                 )
 
     def load(self) -> None:
@@ -91,8 +94,10 @@ class ServerModel:
             return self._script.shown.show(lambda own_values: None)
         if run.worker is None:
             warn_in_script(
-                "only the first process of a worker has the server's model, so `loop.common()` shows the worker's own"
-                " here; use `loop.averaged()` on all processes"
+                Unresolved(
+                    "only the first process of a worker has the server's model, so `loop.common()` shows the worker's"
+                    " own here; use `loop.averaged()` on all processes"
+                )
             )
         return self._script.shown.show(self._set_own_model_aside)
 

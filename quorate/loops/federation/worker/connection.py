@@ -13,6 +13,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.log import print_event
 from quorate.core.torch_internals import count_collectives
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.engines.processes.coroutines import drive
 from quorate.loops.federation.member.invitation import Invitation
 from quorate.loops.federation.member.link import GrpcLink
@@ -129,7 +130,11 @@ class Connection:
         stack.callback(self.departure.close)
         self.call(self.worker.begin())
         if link.warning:
-            self.warn(f"this worker {link.warning}; it trains all the same, and always at the run's learning rates")
+            self.warn(
+                Unresolved(
+                    f"this worker {link.warning}; it trains all the same, and always at the run's learning rates"
+                )
+            )
         self.reports.begin()
         self._began = link.now()
         return self.worker.averager.welcome
@@ -238,7 +243,7 @@ class Connection:
         if self.worker is not None:
             print_event(text)
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: WarningText) -> None:
         """Warn once, on the first process."""
         if text not in self._warned and self.worker is not None:
             self._warned.add(text)

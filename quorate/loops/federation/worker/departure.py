@@ -10,6 +10,7 @@ from pathlib import Path
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.tensor_files import write_tensors
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.loops.federation.masks.means import LAST_VALUES_SECONDS
 from quorate.loops.federation.member.link import GrpcLink
 from quorate.loops.federation.setup import Setup
@@ -34,7 +35,7 @@ class Departure:
         setup: Setup,
         reports: Reports,
         preemption: Preemption,
-        warn: Callable[[str], None],
+        warn: Callable[[WarningText], None],
     ) -> None:
         self._worker = worker
         self._link = link
@@ -88,7 +89,7 @@ class Departure:
             self._link.log(f"the server has not confirmed this worker's last steps. {note}")
         elif report is not None and report.values:
             names = ", ".join(f"`{each}`" for each in report.values)
-            self._warn(f"the server is gone, so it may not show the last {names}")
+            self._warn(Expense(f"the server is gone, so it may not show the last {names}"))
 
     def _find_patience(self) -> float:
         seconds = self._preemption.seconds

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.warning_kinds import Expense
 from quorate.loops.federation.early_end import describe_departure, name_remedy
 from quorate.loops.federation.parties.validator import Validator
 from quorate.loops.federation.trust_settings import FEWEST_SUMMED, OR_UNMASKED
@@ -75,7 +76,7 @@ class Leaving:
         if not self._script.is_enclosed:
             return RunEnded(text)
         if run.made < run.step or self._script.uses.has_any_use:
-            run.warn(text)
+            run.warn(Expense(text))
         elif run.worker is not None:  # a loop that is meant to be ended
             run.log(text)
         return RunEnded()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.federation.worker import draws
 from quorate.loops.federation.worker.connection import Connection
 from quorate.loops.step.watched import WatchedScript
@@ -40,8 +41,10 @@ class Notices:
         is_restarted_party = run.settings.own_data and run.first_step > 0
         if run.state.same_batch and not is_restarted_party:  # whose predecessor has had the same data
             run.warn(
-                "another process has begun with the same batch, so they may duplicate each other's work; shuffle by"
-                " the global generators within the `with`, or pass the loader or its generator as `sampler=`"
+                Unresolved(
+                    "another process has begun with the same batch, so they may duplicate each other's work; shuffle by"
+                    " the global generators within the `with`, or pass the loader or its generator as `sampler=`"
+                )
             )
 
     def print_choice(self) -> None:
@@ -62,10 +65,12 @@ class Notices:
         draws_own_batches = run.settings.audits or any(self._script.noisy_optimizers) or run.settings.own_data
         if step and not (run.is_over or knows_place or draws_own_batches) and draws.may_repeat_samples(step):
             run.warn(
-                f"this worker joins at step {step}, but begins its data anew, so it may repeat the samples of a worker"
-                " that it replaces, and leave others out. Iterate over `quorate.split_work(loader)`, or begin at"
-                " `loop.steps`; batches that are drawn at random by a global generator, or by one that is given as"
-                " `sampler=`, need neither"
+                Unresolved(
+                    f"this worker joins at step {step}, but begins its data anew, so it may repeat the samples of a"
+                    " worker that it replaces, and leave others out. Iterate over `quorate.split_work(loader)`, or"
+                    " begin at `loop.steps`; batches that are drawn at random by a global generator, or by one that is"
+                    " given as `sampler=`, need neither"
+                )
             )
 
     def tell_weight(self) -> None:

@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field, ValidationError
 from quorate.core.digests import digest_of_json
 from quorate.core.files import quote_path, write_atomically
 from quorate.core.version import VERSION
+from quorate.core.warning_kinds import Expense
 from quorate.loops.federation.member.home import open_home
 from quorate.loops.federation.member.invitation import Invitation
 from quorate.loops.federation.preparation.party import RESULTS
@@ -114,7 +115,7 @@ class PartyRecord:
             history = self._update_history(path.with_suffix(".json"), is_start=not ended)
             write_atomically(path, self._render(run, history, ended, outcome).encode(), private=True)
         except OSError as error:
-            self._party.party.warn(f"the record of this run can't be written beside the invitation: {error}")
+            self._party.party.warn(Expense(f"the record of this run can't be written beside the invitation: {error}"))
             return None
         return path
 

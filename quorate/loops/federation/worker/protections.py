@@ -13,6 +13,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import print_event
+from quorate.core.warning_kinds import WarningText
 from quorate.loops.federation.audits.packer import AuditedPacker
 from quorate.loops.federation.audits.periods import OPENING, Trainee
 from quorate.loops.federation.masks.holder import Holder
@@ -85,7 +86,9 @@ class Protections:
         audited: That argument of `quorate.distributed`.
     """
 
-    def __init__(self, script: WatchedScript, parts: ModelParts, audited: Any, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, script: WatchedScript, parts: ModelParts, audited: Any, warn: Callable[[WarningText], None]
+    ) -> None:
         self._script = script
         self._parts = parts
         self._settings = parts.setup.settings

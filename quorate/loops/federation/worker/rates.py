@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from quorate.core.errors import QuorateError
+from quorate.core.warning_kinds import SpeedLimit, Unresolved
 from quorate.loops.federation.worker.clock_schedule import ClockSchedule
 from quorate.loops.federation.worker.connection import Connection
 from quorate.loops.federation.worker.fresh_optimizers import FreshOptimizers
@@ -107,8 +108,10 @@ class RunRates:
         self._rates = schedules.begin_step(run.step, run.made, run.state.schedule)
         if run.step > run.made and run.settings.steps is None:
             run.warn(
-                "this worker has skipped steps, but the length of the run is unknown: it ends when a worker's own"
-                " loop does, which may be after the end of a learning rate schedule; give `steps` to all workers"
+                Unresolved(
+                    "this worker has skipped steps, but the length of the run is unknown: it ends when a worker's own"
+                    " loop does, which may be after the end of a learning rate schedule; give `steps` to all workers"
+                )
             )
         return run.step > run.made or schedules.has_taken_over
 
@@ -166,7 +169,7 @@ class RunRates:
             return
         self.follow_division()
         if self._is_denied_gain():
-            run.warn(self._trials.explain_no_gain(_OTHER_WORKER))
+            run.warn(SpeedLimit(self._trials.explain_no_gain(_OTHER_WORKER)))
         offer = run.state.cursor
         if offer is not None and offer.share != self._share.cursor.share:
             self._share.cursor = offer

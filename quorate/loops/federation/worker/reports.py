@@ -9,6 +9,7 @@ from math import inf, isfinite
 import torch
 from torch import Tensor
 
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.loops.log import RECEIVERS, set_late_warning
 from quorate.programs.rounds.messages import MOST_VALUES, Report
 
@@ -25,7 +26,7 @@ class Reports:
         steps: The length of the run, if it is known.
     """
 
-    def __init__(self, now: Callable[[], float], steps: int | None, warn: Callable[[str], None]) -> None:
+    def __init__(self, now: Callable[[], float], steps: int | None, warn: Callable[[WarningText], None]) -> None:
         self._now = now
         self._most_steps = inf if steps is None else steps / _FEWEST
         self._warn = warn
@@ -51,7 +52,7 @@ class Reports:
         """Note what the script logs."""
         for name, value in values.items():
             if name not in self._logged_at and len(self._logged_at) == MOST_VALUES:
-                self._warn(f"the script logs over {MOST_VALUES} names; the server gets only the first ones")
+                self._warn(Expense(f"the script logs over {MOST_VALUES} names; the server gets only the first ones"))
                 continue
             pause = self._made - self._logged_at.get(name, self._made)
             self._logged_at[name] = self._made
@@ -116,7 +117,7 @@ class Reports:
         self._count_waiting()
         means = {name: float(total) / self._counts[name] for name, total in self._sums.items()}
         for name in [name for name, each in means.items() if not isfinite(each)]:
-            self._warn(f"the script has logged a `{name}` that is not finite, which the server does not show")
+            self._warn(Expense(f"the script has logged a `{name}` that is not finite, which the server does not show"))
             del means[name]
         report = Report(steps=self._steps, seconds=seconds, waited=min(seconds, self._waited), values=means)
         self._reported = set(self._sums)

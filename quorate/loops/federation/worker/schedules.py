@@ -16,6 +16,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.loops.federation.worker.own_schedule import OwnSchedule, Record
 from quorate.loops.script.wrappers import _count_optimizer_steps
 from quorate.loops.step.shared_rates import are_equal, are_near, describe_difference, follow_rates, read_rates
@@ -51,7 +52,7 @@ class Schedules:
         list_schedulers: Callable[[], Sequence[Any]],
         worker: int,
         processes: int,
-        warn: Callable[[str], None],
+        warn: Callable[[WarningText], None],
     ) -> None:
         self._optimizers = optimizers
         self._list_schedulers = list_schedulers
@@ -216,8 +217,10 @@ class Schedules:
         counts_epochs = self.own.has_schedulers and not (self.own.has_counted or self._is_by_hand)
         if is_source and self._first_step and counts_epochs:
             self._warn(
-                f"the run's scheduler now counts the epochs of this worker, which began at step {self._first_step}, so"
-                " it may be up to one epoch late; one that is called in each step would continue exactly"
+                Unresolved(
+                    f"the run's scheduler now counts the epochs of this worker, which began at step {self._first_step},"
+                    " so it may be up to one epoch late; one that is called in each step would continue exactly"
+                )
             )
 
     def _choose_rates(self) -> Sequence[float] | None:
@@ -227,15 +230,19 @@ class Schedules:
         rates = follow_rates(own, *self._compared)
         if self._is_by_hand and self._followed.made < _NEAR * (self.own.last.step - _FEW_STEPS) - self.round_steps:
             self._warn(
-                "the script sets its learning rate by its own counter, but no worker's has kept up with the run, so the"
-                f" rate stays at the last one that any script has reached; {_REMEDY}"
+                Unresolved(
+                    "the script sets its learning rate by its own counter, but no worker's has kept up with the run,"
+                    f" so the rate stays at the last one that any script has reached; {_REMEDY}"
+                )
             )
         elif rates is not own and not self._has_warned and self._is_far_from(rates):
             self._has_warned = True
             its, common = describe_difference(own, rates)
             self._warn(
-                f"this worker trains at the run's learning rate {common}, though its script has set and sees {its};"
-                f" if that follows the script's own counter, {_REMEDY}"
+                Unresolved(
+                    f"this worker trains at the run's learning rate {common}, though its script has set and sees {its};"
+                    f" if that follows the script's own counter, {_REMEDY}"
+                )
             )
         return None if rates == own else rates
 

@@ -14,6 +14,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.core.log import print_event
 from quorate.core.prng import Rand
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.federation.member.invitation import Invitation, read_invitation
 from quorate.loops.federation.member.model_parts import ModelParts
 from quorate.loops.federation.parties.worker import PartyWorker
@@ -160,8 +161,10 @@ class ServerTransport:
         self._follow_pace()
         if run.is_over:
             run.warn(
-                "the server's run has ended already, so this worker trains nothing, and gets its last model; for a new"
-                " run, start the server with another --out"
+                Unresolved(
+                    "the server's run has ended already, so this worker trains nothing, and gets its last model; for"
+                    " a new run, start the server with another --out"
+                )
             )
 
     def _get_training(self) -> int:
@@ -433,7 +436,9 @@ class ServerTransport:
         if self._untrained is not None and run.is_over and not run.is_preempted:
             self._untrained.unify()
         elif run.parts.compute_frozen_checksum() != run.parts.setup.frozen:
-            run.warn("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
+            run.warn(
+                Unresolved("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
+            )
         if run.is_over:
             _FINISHED.set(self._get_training())
         self._party.finish()

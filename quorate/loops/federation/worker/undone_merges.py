@@ -7,6 +7,7 @@ then keep their models equal, and nothing can bring back a worker that has misse
 from __future__ import annotations
 
 from quorate.core.errors import QuorateError
+from quorate.core.warning_kinds import Expense
 from quorate.loops.federation.setup import Settings
 from quorate.loops.federation.worker.connection import Connection
 from quorate.loops.script.checksums import compute_checksums
@@ -48,8 +49,10 @@ class UndoneMerges:
             )
         if not self._given.may_share:
             run.warn(
-                f"{self._problem}. In place of `{self._given.program}`, the workers therefore average their gradients"
-                f" in every step, which sends more; to avoid that, {_IN_PLACE}"
+                Expense(
+                    f"{self._problem}. In place of `{self._given.program}`, the workers therefore average their"
+                    f" gradients in every step, which sends more; to avoid that, {_IN_PLACE}"
+                )
             )
 
     def require_all_steps(self, run: Connection) -> None:

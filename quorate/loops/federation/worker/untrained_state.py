@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
+from quorate.core.warning_kinds import Expense
 from quorate.loops.federation.parties import terms
 from quorate.loops.federation.parties.sums import ServerSums
 from quorate.loops.federation.worker.connection import Connection
@@ -50,7 +51,7 @@ class UntrainedState:
         # A script may keep its average on the first process alone.
         run.team.follow_tensors([tensors[key] for key in of_processes[0] if all(key in each for each in of_processes)])
         if not is_whole:
-            run.warn("too few workers are left for a sum, so each keeps its own moving averages and counters")
+            run.warn(Expense("too few workers are left for a sum, so each keeps its own moving averages and counters"))
 
     def _list_tensors(self) -> dict[str, Tensor]:
         """Return the tensors by the names of their sums."""
