@@ -21,6 +21,7 @@ from quorate.core.cluster import Seconds
 from quorate.core.errors import RecipeError
 from quorate.core.registry import ADDED
 from quorate.core.settings import StudySettings
+from quorate.core.warning_kinds import WarningText
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Server
 from quorate.federated.private_updates import find_privacy, keeps_results
@@ -30,7 +31,7 @@ from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnav
 from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.statistics import Procedure
 from quorate.statistics.checks.faults import list_faults
-from quorate.statistics.checks.findings import Finding, check_data
+from quorate.statistics.checks.findings import Finding, check_data, drop_harmless
 from quorate.statistics.cohort import Description
 from quorate.statistics.details import Details
 from quorate.statistics.disclosure.screening.plan_tests import build_scope
@@ -42,7 +43,7 @@ from quorate.statistics.regression.validation import list_schemes, validate
 from quorate.statistics.regression.weights import _compute_shift, compute_parameters
 from quorate.statistics.results import Validation
 from quorate.statistics.screening.notes import NO_MEDIANS, list_notes
-from quorate.statistics.screening.plans import describe_plan, require_intact_subgroup, warn_of_subgroup
+from quorate.statistics.screening.plans import describe_plan, describe_subgroup, require_intact_subgroup
 from quorate.statistics.screening.procedure import screen
 from quorate.statistics.screening.ungrouped import leave_out_ungrouped
 from quorate.statistics.selection import count_exclusions
@@ -69,7 +70,7 @@ class FittedStudy(NamedTuple):
     description: Description | None
     validations: Sequence[Validation]
     notes: Sequence[str]
-    warnings: Sequence[str] = ()
+    warnings: Sequence[WarningText] = ()
     min_cell: int | None = None
     details: Details | None = None
     findings: Sequence[Finding] | None = None
@@ -206,6 +207,8 @@ async def regression(
 
     checking = check_data(design.schema, min_cell, keeps_results(find_privacy(exchange)))
     findings = await run_unless_withheld("checks of the data", checking)
+    if findings is not None:
+        findings = drop_harmless(findings, design)
     faults = list_faults(findings or (), study.accept or ())
     if faults and not training.task.rules.before_0_10:
         return StoppedStudy(faults, design.schema)
@@ -219,11 +222,12 @@ async def regression(
     description = None
     if study.describe is not False:
         test = "" if details.log_rank is None else describe_test(details.log_rank, len(fit.sites))
+        has_repeats = fit.count("people") < fit.model.problem.rows
         result = "medians" if study.medians else "cohort table"
-        description = await run_unless_withheld(result, screening.describe_cohort(study, test))
+        description = await run_unless_withheld(result, screening.describe_cohort(study, test, has_repeats))
         if description is None and study.medians:  # the rest of the table needs no approval
             without_medians = study.model_copy(update={"medians": False})
-            describing = screening.describe_cohort(without_medians, test)
+            describing = screening.describe_cohort(without_medians, test, has_repeats)
             description = await run_unless_withheld("cohort table", describing)
             if description is not None:
                 missing.append(NO_MEDIANS)
@@ -236,11 +240,11 @@ async def regression(
         schemes = [each for each in schemes if each.kind != "cross_validation"]
     validations = [await run_unless_withheld("validation", screening.run(validate(scheme, fit))) for scheme in schemes]
     found = [each for each in validations if each is not None]
-    notes = [*describe_plan(schema), *rounds.notes, *missing, *details.notes]
+    notes = [*describe_subgroup(schema), *describe_plan(schema), *rounds.notes, *missing, *details.notes]
     if recoding is not None:
         notes += list_notes(schema, recoding, models.folds)
     parameters = to_parameters(fit.model, details)
-    warnings = (*warn_of_subgroup(schema), *screening.list_warnings(study))
+    warnings = screening.list_warnings(study)
     return FittedStudy(parameters, details.fit, description, found, notes, warnings, min_cell, details, findings)
 
 

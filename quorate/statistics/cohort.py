@@ -79,12 +79,14 @@ def describe(
     *,
     has_rules: bool = False,
     _test: str = "",
+    _has_repeats: bool = False,
 ) -> Procedure[Description]:
     """Describe all rows of the sites, held-out ones included. The arguments are those of `build_statistics`.
 
     Args:
         has_rules: Whether a site has rules, and so counts for the curves only in periods with enough people.
         _test: A sentence on the exact log-rank test, if a regression has computed it.
+        _has_repeats: Whether a regression has found people with several rows, as a site's rule `person` may show.
     """
     layout, rule = Layout(schema), CellRule(settings.min_cell, schema.has_groups)
     sums = yield Query(CohortSums.name, {})
@@ -126,12 +128,23 @@ def describe(
     if group is not None and not (_test or has_rules) and shown.group_totals.all():
         test = yield from add_prefix(compare_curves(schema, group), _OWN_TEST)
         _test = "" if test is None else describe_test(test, len(numbers))
-    if schema.entry is None or (has_rules and settings.min_cell > 1):
-        estimating = survival.estimate_curves(schema, settings, shown, has_rules=has_rules, _has_test=bool(_test))
+    is_dependent = _has_dependent_rows(schema, pooled) if schema.has_groups else _has_repeats
+    is_coarse = has_rules and settings.min_cell > 1
+    if schema.entry is None or is_coarse:
+        has_test = bool(_test) or (is_dependent and not is_coarse)
+        estimating = survival.estimate_curves(schema, settings, shown, has_rules=has_rules, _has_test=has_test)
     else:
         estimating = late_entry.estimate_curves(schema, settings, shown)
-    whole, *others = yield from estimating
+    curves = yield from estimating
+    whole, *others = map(survival.remove_intervals, curves) if is_dependent else curves
     return Description(cohort, (whole.model_copy(update={"note": f"{whole.note} {_test}".strip()}), *others))
+
+
+def _has_dependent_rows(schema: Schema, pooled: _Pooled) -> bool:
+    """Return whether people have several rows, other than successive periods with one event at most."""
+    assert schema.event is not None
+    rows, people = pooled.totals[0 if schema.entry is None else 1 + schema.event]
+    return bool(rows > people)
 
 
 def _describe_groups(

@@ -1,8 +1,12 @@
-"""The log-rank test over all follow-up. It is stratified by site, so it is exact although no time leaves a site."""
+"""The log-rank test over all follow-up. It is stratified by site, so it is exact although no time leaves a site.
+
+A site at which people have several rows sends a cluster-robust covariance. Source: Therneau and Grambsch, "Modeling
+survival data", 2000, section 8.2 (the robust score test).
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from scipy.special import chdtrc
@@ -16,7 +20,7 @@ from quorate.statistics.disclosure.answers.cohort_rows import (
 from quorate.statistics.disclosure.answers.gate import GatedStatistic
 from quorate.statistics.results import HypothesisTest
 from quorate.statistics.risk_sets import RiskSets
-from quorate.tasks.records import Records, Schema
+from quorate.tasks.records import Floats, Records, Schema
 
 
 @dataclass(frozen=True)
@@ -40,7 +44,8 @@ class LogRankSums(SingleQuery, GatedStatistic[Records]):
 
     @property
     def _view(self) -> RecordsView:
-        return RecordsView(self.schema) if self.is_screened else UnscreenedView(self.schema)
+        schema = replace(self.schema, has_groups=True)  # a site's rule `person` makes groups, too
+        return RecordsView(schema) if self.is_screened else UnscreenedView(schema)
 
     def _summarize(self, records: Records, arguments: Arrays) -> Contribution:
         summed = {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
@@ -52,8 +57,17 @@ class LogRankSums(SingleQuery, GatedStatistic[Records]):
         if is_event.any():
             sets = RiskSets(x, is_event, rows.time, rows.entry, np.zeros(len(rows)), is_efron=False)
             summed["excess"] = sets.compute_residuals().sum(axis=0)
-            summed["covariance"] = sets.sum_variances((sets.total - sets.tied) / np.maximum(sets.total - 1, 1))
+            summed["covariance"] = self._estimate_covariance(sets, rows)
         return Contribution(summed, {}, records.count_people())
+
+    def _estimate_covariance(self, sets: RiskSets, rows: Records) -> Floats:
+        people, person = np.unique(rows.person, return_inverse=True)
+        if len(people) == len(rows):
+            return sets.sum_variances((sets.total - sets.tied) / np.maximum(sets.total - 1, 1))
+        scores = sets.compute_scores()
+        by_person = np.zeros((len(people), scores.shape[1]))
+        np.add.at(by_person, person, scores)
+        return by_person.T @ by_person * len(people) / max(len(people) - 1, 1)  # the site's hazard costs one of them
 
 
 def compare_curves(schema: Schema, group: int) -> Procedure[HypothesisTest | None]:

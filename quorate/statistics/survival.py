@@ -39,7 +39,7 @@ from quorate.statistics.curve_bounds import (
 from quorate.statistics.disclosure.answers.exits import ExactTimesView, Grid
 from quorate.statistics.disclosure.answers.gate import GatedStatistic
 from quorate.statistics.grid_counts import GridCounts, GridTests, OwnGridCounts, count_on_grid
-from quorate.statistics.results import SurvivalCurve
+from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Floats, Integers, Records, Schema
@@ -56,7 +56,7 @@ _NO_TEST = (
     "There is no log-rank test: at sites with rules, only a regression computes it, for groups that can be compared"
     " within sites."
 )
-_INDEPENDENT_ROWS = "Intervals and tests treat the rows of one person as independent."
+_NO_INTERVALS = "There are no intervals: those of Greenwood need independent rows, but people or groups have several."
 
 
 class ShownCounts(NamedTuple):
@@ -278,7 +278,8 @@ def estimate_curves(
 
     Args:
         has_rules: Whether a site has rules, and so counts only in periods with enough people.
-        _has_test: Whether the study has an exact log-rank test, which replaces that on the grid.
+        _has_test: Whether the study has an exact log-rank test, which replaces that on the grid, or dependent
+            rows, for which that one does not hold.
     """
     if not shown.total:
         return (_withhold_curve(ALL, _TOO_FEW),)
@@ -317,7 +318,7 @@ def estimate_curves(
         # A person may have rows in several groups.
         rest_people = people[rest].sum(axis=0) / (max(len(rest), 1) if schema.has_groups else 1)
         parts.append(_coarsen_counts(rows[rest].sum(axis=0), rest_people, rule, is_open, is_round))
-    notes = [_describe_method(rule.min_cell, bool(rows[:, :, :-2:2].any()), schema.has_groups)]
+    notes = [_describe_method(rule.min_cell, bool(rows[:, :, :-2:2].any()))]
     if len(parts) > 1 and rule.min_cell > 1:
         notes.append("The curve of all rows has only the times that the curves of all groups have.")
     if len(drawn) > 1 and not _has_test:
@@ -359,13 +360,23 @@ def _estimate_with_rules(
     notes = [grid_curves.describe_method(counted)]
     if whole.note:
         notes.append(f"Curve of all rows: {whole.note}")
-    if schema.has_groups:
-        notes.append(_INDEPENDENT_ROWS)
     omission = whole.omission
     if len(of_groups) > 1 and not has_test:
         notes.append(_NO_TEST)
         omission = f"{omission} {_NO_TEST}".strip()
     return whole.model_copy(update={"note": " ".join(notes), "omission": omission}), *of_groups
+
+
+def remove_intervals(curve: SurvivalCurve) -> SurvivalCurve:
+    """Return a curve of dependent rows without its intervals, which would be too narrow."""
+    if not curve.times:
+        return curve
+    update = {
+        "survival": tuple(Estimate(value=each.value) for each in curve.survival),
+        "note": f"{curve.note} {_NO_INTERVALS}".strip(),
+        "omission": f"{curve.omission} {_NO_INTERVALS}".strip(),
+    }
+    return curve.model_copy(update=update)
 
 
 def _withhold_curve(label: str, note: str) -> SurvivalCurve:
@@ -504,7 +515,7 @@ def _is_followed(at_risk: Floats, is_listed: Mask) -> Mask:
     return np.asarray(at_risk[starts[np.cumsum(is_listed) - is_listed]] > 0)
 
 
-def _describe_method(min_cell: int, is_off_grid: bool, has_groups: bool) -> str:
+def _describe_method(min_cell: int, is_off_grid: bool) -> str:
     """Return the note that explains how the Kaplan-Meier curves were computed and approximated."""
     sentences = ["Numbers at risk count the rows that are still followed after each time."]
     if is_off_grid:
@@ -513,8 +524,6 @@ def _describe_method(min_cell: int, is_off_grid: bool, has_groups: bool) -> str:
         sentences.append(f"Events and censorings are collected until there are {min_cell}, so curves are approximate.")
     if is_off_grid or min_cell > 1:
         sentences.append(f"Each value is within {TOLERANCE} of the pooled rows' estimate.")
-    if has_groups:
-        sentences.append(_INDEPENDENT_ROWS)
     return " ".join(sentences)
 
 

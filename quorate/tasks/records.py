@@ -186,3 +186,4 @@ class TaskRecords:
     _facts: TableFacts | None = None
     _outcomes: PlanOutcomes | None = None
     _has_counts: bool = False
+    _cluster_problem: Exception | None = None

@@ -40,6 +40,7 @@ from quorate.tasks.streaming.first_rows import (
     describe_label_shift,
     find_scales,
     require_mixed_labels,
+    require_mixed_users,
 )
 from quorate.tasks.streaming.parsing import BlockParser
 from quorate.tasks.streaming.prediction import StreamReader
@@ -203,6 +204,7 @@ def _open_logs(
     end = min(_FIRST_ROWS, math.ceil(len(train) / 4))
     if not schema.before_0_10:
         require_mixed_labels(first[:end], train.load(len(train) - end, len(train)).y)
+        require_mixed_users(parsers[0].layout, schema)
     notes = [
         f"{len(train):,} training rows are streamed in the order of the files; the test data are {tested}",
         f"label: {schema.label}; binned numbers: {_join_names(schema.numbers)}; categories:"

@@ -45,13 +45,18 @@ from quorate.tasks.tabular.loading import Loaded, build_absent, load_table
 from quorate.tasks.tabular.models import Scaled, _choose_gain, build_model
 from quorate.tasks.tabular.outcome import (
     balance_classes,
+    describe_class_weights,
     find_event,
     list_class_weights,
     require_two_classes,
-    warn_of_class_weights,
 )
 from quorate.tasks.tabular.prediction import TableReader
-from quorate.tasks.tabular.repeated_ids import describe_found_group, find_group, require_known_people
+from quorate.tasks.tabular.repeated_ids import (
+    describe_found_group,
+    find_cluster_problem,
+    find_group,
+    require_known_people,
+)
 from quorate.tasks.tabular.samples import build_schema
 from quorate.tasks.tabular.selection import Roles, Source, select_rows
 
@@ -171,10 +176,12 @@ def table(
     is_linear = model == "linear" and not is_old
     found_group = ""
     has_counts = False
+    cluster_problem = None
     try:
         require_wanted()
         with source.reading():
             selected = select_rows(source, file, roles)
+            cluster_problem = find_cluster_problem(selected, roles) if is_linear else None
             # The sites of a federation need the same `group`, and only a recipe can give them that.
             if not given and get_gate() is None and (found_group := find_group(selected, roles)):
                 roles = replace(roles, group=found_group)
@@ -253,6 +260,7 @@ def table(
             owner_names=owners,
             _facts=loaded._facts,
             _has_counts=has_counts,
+            _cluster_problem=cluster_problem,
         ),
     )
     if roles._planned is not None and not loaded.train.absent:
@@ -387,7 +395,7 @@ def _weigh_classes(task: Task, loaded: Loaded, weights: Literal["balanced"] | Ma
     assert isinstance(task.read_rows, TableReader)
     return replace(
         task,
-        read_rows=replace(task.read_rows, warnings=warn_of_class_weights(named)),
+        read_rows=replace(task.read_rows, remarks=describe_class_weights(named)),
         loss=nn.CrossEntropyLoss(torch.tensor(listed)),
         settled={**task.settled, "class_weights": dict(named)},
         notes=[note, *task.notes],

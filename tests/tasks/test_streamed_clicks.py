@@ -90,6 +90,15 @@ def test_rows_that_are_sorted_by_their_label_are_refused(reverse, tmp_path):
         streamed_clicks(data=tmp_path, file="log", test_file="test")
 
 
+@pytest.mark.parametrize("read", [int, str])
+def test_rows_that_are_sorted_by_their_user_are_refused_if_that_is_a_feature(read, tmp_path, monkeypatch):
+    monkeypatch.setattr(blocks, "BLOCK_BYTES", 1 << 20)
+    (tmp_path / "log").write_text(join([HEADER, *sorted(ROWS, key=lambda row: read(row[4]))]))
+    with pytest.raises(DataError, match="sorted by `user`"):
+        streamed_clicks(data=tmp_path, file="log")
+    streamed_clicks(data=tmp_path, file="log", ignore=["user"])
+
+
 @pytest.mark.parametrize(("low", "step"), [(0.01, 0.001), (2000, 1)])
 def test_numbers_in_a_narrow_range_get_bins_of_their_own(low, step, tmp_path):
     rows = [[*row[:2], f"{low + step * (n % 20):g}", *row[3:]] for n, row in enumerate(ROWS)]

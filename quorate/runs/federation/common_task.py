@@ -25,6 +25,7 @@ from safetensors.numpy import load_file
 from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.core.release_rules import ReleaseRules
+from quorate.core.warning_kinds import DataLimit, Expense, Unresolved, WarningText
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.data_comparison import comparison_reply, report_differences
 from quorate.engines.grpc.listener import listening
@@ -156,7 +157,7 @@ async def agree_as_server(
     address: str,
     log: Log,
     on_listening: Callable[[int], None],
-    _keep_warning: Log = lambda text: None,
+    _keep_warning: Callable[[WarningText], None] = lambda text: None,
 ) -> tuple[Recipe, str]:
     """Agree on the task's columns with the clients; return the completed recipe, and the address with its port.
 
@@ -216,10 +217,11 @@ async def agree_as_server(
         async with sites.listening(address):
             if await sites.run_data_comparison(columns, counts, wanted):
                 break
-    for warning in (*sites.differences, *notes):
-        _keep_warning(warning)
-    for note in notes:
-        log(Problem(note))
+    for difference in sites.differences:
+        _keep_warning(difference)
+    for limit in map(DataLimit, notes):
+        _keep_warning(limit)
+        log(limit)
     try:
         columns, first = refine_bins(columns, counts, noise(columns)), columns
         require_named_columns(first, columns, None if noise(first) else counts, recipe.tables["task"])
@@ -228,7 +230,7 @@ async def agree_as_server(
             await sites.refuse(error)
         raise
     for hidden in [each.name for each in first if each.name not in {kept.name for kept in columns}]:
-        log(Problem(f"left out column `{hidden}`: the sites have too few rows, so the privacy noise hides its range"))
+        log(Expense(f"left out column `{hidden}`: the sites have too few rows, so the privacy noise hides its range"))
     counts = await sum_counts(columns)
     for _ in range(0 if noise(columns) else RECOUNTS):  # with noise, each count is charged
         if (sharper := sharpen(columns, counts)) is None:
@@ -245,13 +247,13 @@ async def agree_as_server(
         found = settle_derived(found, task, columns, counts, is_noisy=noise(columns) > 0, is_coarse=sites.is_coarse)
     for name in hidden_scales:
         log(
-            Problem(
+            Expense(
                 f"column `{name}` is reduced to whether a row has its most frequent value: the privacy noise hides the"
                 " other values"
             )
         )
     for note in omissions:
-        log(Problem(note))
+        log(DataLimit(note))
     log(f"agreed on {len(found['features'])} columns: {', '.join(each['name'] for each in found['features'])}"[:500])
     return recipe.with_task(found), address
 
@@ -316,7 +318,7 @@ class _Sites:
         self._recipe, self._identity, self._log = recipe, identity, log
         self._columns: dict[int, list[SharedColumn]] = {}
         self._compared = dict[int, Compared | None]()
-        self.differences = list[str]()
+        self.differences = list[WarningText]()
         self._answer, self._changed, self.comparison = Answer(state="wait"), asyncio.Event(), 0
 
     @property
@@ -421,7 +423,7 @@ class _Sites:
                 name = self._identity.registry.clients[number].name
                 more = "; it can join again with corrected data" if each.ends else ""
                 difference = f"the data of client `{name}` ({number}) may not fit the others': {each.why}"
-                self.differences.append(difference)
+                self.differences.append(Unresolved(difference))
                 self._log(Problem(difference + more))
         for number in ended:
             self._columns.pop(number, None)
@@ -522,14 +524,14 @@ async def agree_as_client(
             if reads_otherwise:
                 columns, _ = read_columns(recipe, data)
             if left_out:
-                log(Problem(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
+                log(DataLimit(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
             if recipe.federation.compare_data and not question.comparison:
                 report_differences(
                     list_suspect_columns(columns, _read_features(columns, answer), site), "the others'", log
                 )
             section = _name_section(recipe.tables["task"])
             for note in list_merged_categories(columns, _read_features(columns, answer)[:-1], section):
-                log(Problem(note))
+                log(DataLimit(note))
             *used, target = (each["name"] for each in answer.task["features"])
             log(f"predicts `{target}` from {len(used)} columns that all sites have")
             return recipe.with_task(answer.task)

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from quorate.core.files import write_atomically
 from quorate.core.run_facts import is_simulated
+from quorate.core.warning_kinds import DataLimit, Unresolved, WarningText
 from quorate.programs.regression import FittedStudy, StoppedStudy
 from quorate.runs import run_folder
 from quorate.runs.recipe.partitions import divides_by_owner
@@ -28,7 +29,7 @@ from quorate.statistics.regression.weights import is_relative_to_medians
 from quorate.statistics.results import Regression, Study, write_study
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Schema
-from quorate.tasks.tabular.events import warn_of_event
+from quorate.tasks.tabular.events import describe_event
 
 if TYPE_CHECKING:
     from quorate.runs.open_run import OpenRun
@@ -64,10 +65,10 @@ def record_regression(run: OpenRun, result: FittedStudy | StoppedStudy, names: M
     details = found.details or Details(found.fit)
     regression = _summarize(details, sites, found.min_cell or recipe.study.min_cell)
     on_data, unchecked = _word_checks(recipe, found, sites)
-    on_event = warn_of_event(schema, recipe.tables["task"].get("event") is not None)
-    warnings = (*on_event, *on_data, *found.warnings, *regression.warnings, *_list_unused(recipe, schema))
+    on_event = describe_event(schema, recipe.tables["task"].get("event") is not None)
+    warnings = (*on_data, *found.warnings, *regression.warnings, *_list_unused(recipe, schema))
     regression = regression.model_copy(update={"warnings": warnings})
-    notes = [*found.notes, *unchecked, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
+    notes = [*on_event, *found.notes, *unchecked, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
     if is_local:
         notes += describe_random_sites(recipe)
     study = Study(
@@ -119,31 +120,33 @@ def _summarize(details: Details, sites: Mapping[int, str], min_cell: int) -> Reg
     return regression.model_copy(update={"unadjusted": tuple(unadjusted), "tests": tests, "warnings": tuple(warnings)})
 
 
-def _word_checks(recipe: Recipe, found: FittedStudy, sites: Mapping[int, str]) -> tuple[list[str], list[str]]:
+def _word_checks(recipe: Recipe, found: FittedStudy, sites: Mapping[int, str]) -> tuple[list[WarningText], list[str]]:
     """Return the warnings and the notes of the data checks."""
     if not recipe.federation.compare_data:
         return [], [NOT_CHECKED]
     if found.findings is None:
-        return [NOT_CHECKED], []
+        return [Unresolved(NOT_CHECKED)], []
     return word_findings(found.findings, recipe.study.accept or (), sites, found.fit.model.problem.design.schema)
 
 
-def _list_unused(recipe: Recipe, schema: Schema) -> list[str]:
+def _list_unused(recipe: Recipe, schema: Schema) -> list[WarningText]:
     """Return a warning if the task has left out predictors that the recipe lists."""
     used = {normalize_name(each.name) for each in schema.predictors}
     unused = [name for name in recipe.tables["task"].get("predictors") or () if normalize_name(name) not in used]
     why = "they have one value in all rows, or not all sites have them with the same kind of values"
-    return [f"These `predictors` have no term, because {why}: {list_names(unused)}."] if unused else []
+    return [DataLimit(f"These `predictors` have no term, because {why}: {list_names(unused)}.")] if unused else []
 
 
-def describe_random_sites(recipe: Recipe) -> list[str]:
+def describe_random_sites(recipe: Recipe) -> list[WarningText]:
     """Return a warning if the sites of a simulation are not the owners of the rows."""
     name = recipe.tables["partition"]["name"]
     if divides_by_owner(recipe.tables, recipe.folder) or recipe.workers == 1:
         return []
     return [
-        f"The {recipe.workers} sites are not real: [partition] `{name}` has distributed the rows. Results by site,"
-        " site effects and the strata of Cox regression mean nothing."
+        DataLimit(
+            f"The {recipe.workers} sites are not real: [partition] `{name}` has distributed the rows. Results by site,"
+            " site effects and the strata of Cox regression mean nothing."
+        )
     ]
 
 

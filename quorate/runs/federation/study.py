@@ -11,6 +11,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError, Stopped
 from quorate.core.trees import Tree
+from quorate.core.warning_kinds import Expense
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Server
@@ -30,7 +31,7 @@ from quorate.statistics.results import Study, read_study, write_study
 
 MAX_SIMULATED_CLIENTS = 50
 """The largest number of simulated clients for which the model is evaluated with confidence intervals."""
-_COMMON_ROWS = (
+_COMMON_ROWS = Expense(
     "There are no results per client, because the common test data do not resemble each client's own data; set"
     " `held_out = 0.2` in [program] to get them."
 )

@@ -23,10 +23,12 @@ def add_task_warnings(study: Study, recipe: Recipe) -> Study:
     task = recipe.tables["task"]
     if not study.validations or not recipe.task_properties.reads_table:
         return study
-    from quorate.tasks.tabular.outcome import warn_of_class_weights
+    from quorate.core.warning_kinds import Expense
+    from quorate.tasks.tabular.outcome import describe_class_weights
 
     *others, last = study.validations
-    last = last.model_copy(update={"warnings": (*last.warnings, *warn_of_class_weights(task.get("class_weights")))})
+    on_weights = map(Expense, describe_class_weights(task.get("class_weights")))  # they give up the calibration
+    last = last.model_copy(update={"warnings": (*last.warnings, *on_weights)})
     return study.model_copy(update={"validations": (*others, last)})
 
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.trees import Tree, leaf
+from quorate.core.warning_kinds import Expense
 from quorate.federated.fold_evaluation import evaluate_folds
 from quorate.federated.folds import Fold, FoldDesign
 from quorate.network.serialization import load_tree, save_tree
@@ -72,8 +73,10 @@ class FoldFiles:
         if not self._before_0_10:
             validation = average_site_aucs(validation)
         warnings = [
-            f"the model without {fold.describe(self._names)} also lacks sites that took part in none of its rounds: "
-            + ", ".join(self._names.get(site, f"client {site}") for site in leaf(tree, ABSENT).tolist())
+            Expense(
+                f"the model without {fold.describe(self._names)} also lacks sites that took part in none of its"
+                " rounds: " + ", ".join(self._names.get(site, f"client {site}") for site in leaf(tree, ABSENT).tolist())
+            )
             for fold, tree in zip(folds, trees, strict=True)
             if ABSENT in tree and len(leaf(tree, ABSENT))
         ]

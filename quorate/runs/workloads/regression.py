@@ -31,11 +31,12 @@ from quorate.statistics.regression.plan import list_models, read_settings
 from quorate.statistics.regression.summary import describe_model, describe_predictions
 from quorate.statistics.regression.text import _format_table, describe
 from quorate.statistics.results import read_study
-from quorate.statistics.screening.plans import warn_of_subgroup
+from quorate.statistics.screening.plans import describe_subgroup
 from quorate.tasks import Task
 from quorate.tasks.columns.conversions import is_same_unit, parse_unit
 from quorate.tasks.columns.notes import drop_counts
 from quorate.tasks.disclosure.language import list_unsafe_terms
+from quorate.tasks.tabular.events import require_known_event
 from quorate.tasks.tabular.regression_task import adapt_task
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
@@ -53,6 +54,10 @@ class Regression(Federated):
         if task.records._has_counts:
             require_family_of_counts(design)
         _require_true_labels(recipe, task)
+        if not recipe.rules.before_0_10:
+            require_known_event(design.schema, recipe.tables["task"].get("event") is not None)
+        if task.records._cluster_problem is not None:
+            raise task.records._cluster_problem
         if recipe.study.min_cell > 1:
             task = replace(task, notes=drop_counts(task.notes))
         facts = task.records._facts
@@ -63,7 +68,7 @@ class Regression(Federated):
             if design.settings.risk_from is not None:
                 note += f", for people who have had no event until {design.settings.risk_from:g}"
             return adapt_task(task, design.family, [note], recipe.study.risk_at)
-        notes = [*describe_predictions(design), *warn_of_subgroup(design.schema)]
+        notes = [*describe_predictions(design), *describe_subgroup(design.schema)]
         return adapt_task(task, design.family, notes, _has_site_effects=design.settings.site_effects)
 
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
@@ -89,7 +94,7 @@ class Regression(Federated):
         design = _build_design(recipe, training.task)
         chosen = "; this follows from the target, and `family` in [program] chooses another"
         model = describe_model(design) + chosen * (design.settings.family == "auto")
-        return [model, *map(Problem, describe_random_sites(recipe) if training.size > 1 else ())]
+        return [model, *(describe_random_sites(recipe) if training.size > 1 else ())]
 
     def details(self, recipe: Recipe, data: Path | None) -> Details:
         """Return empty `Details` that hold only the recipe's cluster."""

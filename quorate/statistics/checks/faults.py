@@ -10,6 +10,7 @@ import json
 from collections.abc import Collection, Mapping, Sequence
 
 from quorate.core.errors import DataError
+from quorate.core.warning_kinds import DataLimit, Unresolved, WarningText
 from quorate.statistics.advice import name_event
 from quorate.statistics.checks.findings import Finding
 from quorate.statistics.disclosure.answers.profiles import LEAST_PEOPLE
@@ -49,6 +50,10 @@ _FAULTS = {
         "`{column}` is missing much more often with one outcome {where}, as when censored rows have no time. Without"
         " these rows, the estimates would be biased: fill the values in, or leave the column out."
     ),
+    "site level": (
+        "`{column}` has a single value at each site. If the rows of a site have similar outcomes, intervals would be"
+        ' too narrow. Write group = "..." in [task], with a column that names the site in each row.'
+    ),
     "duplicates": "Many rows equal another one {where}. If they were exported twice, remove the copies.",
     "overlaps": "Periods of one `group` overlap {where}. If it is one person, correct them, or that time counts twice.",
     "unmatched": "`rows` lists `{column}`, which no or very few rows have {where}. Check its spelling, or its label.",
@@ -79,7 +84,7 @@ def build_error(
 
 def word_findings(
     findings: Sequence[Finding], accepted: Collection[str], names: Mapping[int, str], schema: Schema
-) -> tuple[list[str], list[str]]:
+) -> tuple[list[WarningText], list[str]]:
     """Return the warnings of a study that has not stopped, and notes on what was accepted or not checked."""
     faults = list_faults(findings, accepted)  # a run of version 0.9 or earlier does not stop
     warnings = _describe([each for each in findings if each.kind in _LIMITS or each in faults], names, schema)
@@ -98,21 +103,22 @@ def _name_fault(finding: Finding) -> str:
     return f"{finding.column}: {kind}" if finding.column else kind
 
 
-def _describe(findings: Sequence[Finding], names: Mapping[int, str], schema: Schema) -> list[str]:
+def _describe(findings: Sequence[Finding], names: Mapping[int, str], schema: Schema) -> list[WarningText]:
     """Return a text for each column and kind of finding."""
     groups = dict[tuple[str, str], list[Finding]]()
     for each in findings:
         groups.setdefault((each.column, each.kind), []).append(each)
-    return [
-        (_FAULTS | _LIMITS)[kind].format(
+    texts = list[WarningText]()
+    for (column, kind), group in sorted(groups.items()):
+        text = (_FAULTS | _LIMITS)[kind].format(
             column=column,
             where=_name_sites(group, names),
             section=f"[columns.{toml_key(column)}] in that site's site.toml",
             values="values = {...}",
             event=name_event(schema),
         )
-        for (column, kind), group in sorted(groups.items())
-    ]
+        texts.append(Unresolved(text) if kind in _FAULTS or kind == "coded" else DataLimit(text))
+    return texts
 
 
 def _name_sites(findings: Sequence[Finding], names: Mapping[int, str]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import compress
 from typing import NamedTuple
 
@@ -12,9 +12,11 @@ from quorate.statistics import Answers, Arrays, Procedure, Query
 from quorate.statistics.checks.query import ProfileCounts, Profiles, ProfileSums, Verdicts
 from quorate.statistics.checks.verdicts import CERTAIN, DIFFERENCES, KINDS, find_reversed, is_checked, judge_site
 from quorate.statistics.disclosure.answers.data_checks import LEAST_GROUP, ROW_FLAGS, is_kept, list_checked
+from quorate.statistics.inputs.design import Design
 from quorate.tasks.records import Floats, Schema
 
 _MOST_COMPARED = 20  # other sites
+_LEAST_CLUSTERS = 5  # fewer sites are compared as they are, and not as a sample of sites
 
 
 class Finding(NamedTuple):
@@ -47,6 +49,17 @@ def check_data(schema: Schema, min_cell: int, keeps_results: bool = False) -> Pr
     sums = (yield Query(ProfileSums(schema).name, {"counts": counts})).total
     verdicts = yield Query(Verdicts(schema).name, {"counts": counts, **sums, "size": np.array(float(size))})
     return _list_findings(schema, verdicts)
+
+
+def drop_harmless(findings: Sequence[Finding], design: Design) -> list[Finding]:
+    """Return the findings without those on predictors of whole sites, if the sites are few or have intercepts."""
+    has_intercepts = design.settings.site_effects or design.family == "cox"
+    has_intercepts |= any(
+        len(each.categories) >= design.sites and any(found[:2] == ("site level", each.name) for found in findings)
+        for each in design.schema.predictors
+    )
+    is_harmless = has_intercepts or design.sites < _LEAST_CLUSTERS
+    return [each for each in findings if not (is_harmless and each.kind == "site level")]
 
 
 def _judge_in_pairs(schema: Schema, descriptions: Mapping[int, Arrays], size: int) -> Answers:

@@ -15,7 +15,7 @@ from quorate.statistics.disclosure.answers.profiles import Profile
 from quorate.tasks.records import Floats, Schema
 
 DIFFERENCES = ("unit", "larger", "smaller", "range", "codes", "frequencies", "constant", "direction")
-KINDS = (*DIFFERENCES, "far value", "blank outcome", "selective", "no outcome", "missing", "leak")
+KINDS = (*DIFFERENCES, "far value", "blank outcome", "selective", "no outcome", "missing", "leak", "site level")
 """The kinds of findings on a column."""
 SUSPECTED, CERTAIN = 1, 2
 """The verdicts that a site may differ from most others, and that it does."""
@@ -103,6 +103,18 @@ def _judge(
         yield "missing"
     if profile.leak == 1:
         yield "leak"
+    if column.role == "predictor" and _is_of_site(own, compared):
+        yield "site level"
+
+
+def _is_of_site(own: _Described, others: Sequence[_Described]) -> bool:
+    """Return whether a column has a single value at each site, but not the same one at all."""
+    if not all(each.profile.varying == 0 for each in (own, *others)):
+        return False
+    return any(
+        abs(own.profile.low - each.profile.low) > 0 or (np.abs(own.shares - each.shares) > _ROUNDING).any()
+        for each in others
+    )
 
 
 def _compare(column: Checked, own: _Described, other: _Described, size: int) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.statistics import Answers, Disclosure
 from quorate.statistics.disclosure.answers import metric_reports
 from quorate.statistics.disclosure.answers.metric_reports import (
@@ -43,7 +44,7 @@ class Findings(NamedTuple):
 
     pooled: Performance
     by_site: dict[int, Performance]
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[WarningText, ...] = ()
     is_seen: bool = False
 
 
@@ -89,7 +90,7 @@ def publish(
     has_events: bool = False,
     roc: tuple[tuple[float, float], ...] = (),
     calibration: tuple[CalibrationBin, ...] = (),
-    warnings: tuple[str, ...] = (),
+    warnings: tuple[WarningText, ...] = (),
 ) -> Findings:
     """Build the `Findings` from the pooled metrics and curves and the sites' reports, withholding small counts."""
     limits = metric_reports.find_strictest_limits(*answers.by_site.values())
@@ -113,7 +114,7 @@ def publish(
         by_site[site] = _to_performance(report, has_events, note)
     curves = {"roc": roc, "calibration": calibration} if metric_reports.allows_measures(total, limits) else {}
     if answers.total["incomplete"] > 0.5:
-        warnings = (*warnings, "Rows without a finite prediction are left out of this evaluation.")
+        warnings = (*warnings, Unresolved("Rows without a finite prediction are left out of this evaluation."))
     note = _explain_withheld(pooled, total, limits)
     is_seen = any(map(metric_reports.has_seen_rows, answers.by_site.values()))
     return Findings(_to_performance(pooled, has_events, note, **curves), by_site, warnings, is_seen)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from quorate.core.warning_kinds import Unresolved
 from quorate.statistics.inputs.predictions import Outcome
 from quorate.statistics.results import Performance, Validation
 
@@ -41,7 +42,7 @@ def label_grouped_rows(
     method = f"{validation.method} {change}"
     if has_groups and outcome != "survival":
         method += " These sites replaced people by equally large clusters of similar rows, which widens intervals."
-    warning = f"{change} For the metrics of the true rows, run it again."
+    warning = Unresolved(f"{change} For the metrics of the true rows, run it again.")
     update = {
         "pooled": _label(validation.pooled, size),
         "by_site": by_site,

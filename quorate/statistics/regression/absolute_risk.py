@@ -13,6 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate.core.errors import DataError
+from quorate.core.warning_kinds import DataLimit, Unresolved, WarningText
 from quorate.statistics import Answers, Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics.advice import name_setting
 from quorate.statistics.base import SingleQuery
@@ -130,7 +131,7 @@ class Risks(NamedTuple):
     baseline: Floats
     risks: tuple[Risk, ...]
     profile: dict[str, float | str]
-    warnings: list[str]
+    warnings: list[WarningText]
 
 
 class _RiskTable:
@@ -147,15 +148,17 @@ class _RiskTable:
         self._risks = list[Risk]()
         self.factor = float(np.exp(self._x @ fit.model.coefficients + design.read_offset(row)[0]))
         self.baseline = np.zeros(len(times))
-        self.warnings = list[str]()
+        self.warnings = list[WarningText]()
         if answers.total["late"] > 0.5 and design.settings.risk_from is None:
             problem = "not all sites follow people from time 0, so risks from then on would be too low"
             if not design.settings.before_0_10:
                 raise DataError(problem, _RISK_FROM.format(name_setting(design.schema, "risk_at")))
-            self.warnings.append(f"This study began before version 0.10, and keeps its risks, although {problem}.")
+            self.warnings.append(
+                Unresolved(f"This study began before version 0.10, and keeps its risks, although {problem}.")
+            )
 
     def withhold(self, index: int, reason: str) -> None:
-        self.warnings.append(f"There is no risk at {self._times[index]:g}: {reason}")
+        self.warnings.append(DataLimit(f"There is no risk at {self._times[index]:g}: {reason}"))
 
     def add(self, index: int, baseline: float, sums: Arrays) -> None:
         """Add the risk of all sites together, and that of each site if all of them show theirs."""
@@ -240,10 +243,8 @@ def bound_risks(fit: Fit, times: tuple[float, ...], min_cell: int, grid: Grid) -
         if upper / ratio <= lower * ratio:
             baseline = table.baseline[index] = np.clip(baseline, upper / ratio, lower * ratio)
         else:
-            table.warnings.append(
-                f"`quorate predict` gives no risk at {time:g}: for some people, it could be off by more than"
-                f" {TOLERANCE}. {remedy}"
-            )
+            reason = f"for some people, it could be off by more than {TOLERANCE}"
+            table.warnings.append(DataLimit(f"`quorate predict` gives no risk at {time:g}: {reason}. {remedy}"))
             risk = -np.expm1(-baseline * table.factor)
             if bounds.clip(risk) != risk:
                 baseline = -np.log1p(-bounds.clip(risk)) / table.factor

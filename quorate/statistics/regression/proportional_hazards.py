@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.special import chdtrc
 
+from quorate.core.warning_kinds import DataLimit, WarningText
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics.base import SingleQuery
 from quorate.statistics.disclosure.answers.gate import GatedStatistic
@@ -86,13 +87,15 @@ def check_proportional_hazards(fit: Fit) -> Procedure[list[HypothesisTest]]:
     return tests
 
 
-def warn_of_trends(tests: Sequence[HypothesisTest]) -> list[str]:
+def warn_of_trends(tests: Sequence[HypothesisTest]) -> list[WarningText]:
     """Return a warning if the test of a term fails at the level of 1 % for all terms together."""
     single = [each for each in tests if each.term != ALL_TERMS]
     failed = [each.term for each in single if each.p_value < _LEVEL / len(single)]
     if not failed:
         return []
     return [
-        f"The hazards may not be proportional for {list_names(failed)} (p < {_LEVEL:g}). A hazard ratio is then an"
-        " average over the follow-up."
+        DataLimit(
+            f"The hazards may not be proportional for {list_names(failed)} (p < {_LEVEL:g}). A hazard ratio is then an"
+            " average over the follow-up."
+        )
     ]

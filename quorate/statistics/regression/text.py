@@ -19,7 +19,9 @@ def _format_table(regression: Regression, max_terms: int) -> list[str]:
     events = "" if regression.events is None else f" with {regression.events:,} events"
     is_ratio = regression.family != "linear"
     terms = [each for each in regression.coefficients if each.variable or not is_ratio]
-    rows = [("term", _EFFECTS[regression.family], "95 % interval", "p", "")]
+    is_shrunk = any(each.lower is not None and each.p_value is None for each in terms)
+    remark = "shrunk by `ridge`: not confidence intervals" if is_shrunk else ""
+    rows = [("term", _EFFECTS[regression.family], "95 % interval", "p", remark)]
     rows += [_format_row(each, is_ratio) for each in terms[:max_terms]]
     widths = [max(len(row[place]) for row in rows) for place in range(4)]
     title = f"{NAMES[regression.family]} regression on {regression.rows:,} rows{events}"
@@ -29,11 +31,6 @@ def _format_table(regression: Regression, max_terms: int) -> list[str]:
     for term, *numbers, note in rows:
         cells = (cell.rjust(width) for cell, width in zip(numbers, widths[1:], strict=True))
         lines.append(f"  {term.ljust(widths[0])}  {'  '.join(cells)}  {note}".rstrip())
-    if any(each.lower is not None and each.p_value is None for each in terms):
-        lines.append(
-            "warning: with `ridge`, estimates are shrunk towards no effect, and these are not confidence intervals."
-            " For p-values and tests, leave `ridge` out of [program]."
-        )
     return lines
 
 

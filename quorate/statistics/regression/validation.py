@@ -9,6 +9,7 @@ import numpy as np
 from scipy.special import expit
 
 from quorate.core.errors import DataError
+from quorate.core.warning_kinds import DataLimit, WarningText
 from quorate.statistics import Arrays, Procedure, Shapes, Site, Statistic, evaluation, run_locally
 from quorate.statistics.disclosure.answers.model_rows import limit_coefficients
 from quorate.statistics.evaluation.site_mean import average_site_aucs
@@ -203,15 +204,17 @@ def _describe_scheme(scheme: Scheme) -> Iterator[str]:
         )
 
 
-def _check_models(scheme: Scheme, models: list[FittedModel | None]) -> Iterator[str]:
+def _check_models(scheme: Scheme, models: list[FittedModel | None]) -> Iterator[WarningText]:
     """Yield warnings on the models without a fold or a site."""
     if scheme.kind not in ("cross_validation", "leave_one_site_out"):
         return
     of_all = f"of the {len(models)} models without a {'fold' if scheme.kind == 'cross_validation' else 'site'}"
     if missing := sum(each is None for each in models):
-        yield f"{missing} {of_all} could not be fitted, for lack of rows or events."
+        yield DataLimit(f"{missing} {of_all} could not be fitted, for lack of rows or events.")
     if unstable := sum(each is not None and not _has_maximum(each) for each in models):
-        yield f"{unstable} {of_all} had separation or did not converge, so that some predictions are overconfident."
+        yield DataLimit(
+            f"{unstable} {of_all} had separation or did not converge, so that some predictions are overconfident."
+        )
 
 
 def _has_maximum(model: FittedModel) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from quorate.core.settings import StudySettings
+from quorate.core.warning_kinds import Expense, Unresolved, WarningText
 from quorate.statistics import cohort, survival
 from quorate.statistics.advice import locate_min_cell, name_screened_terms, name_setting
 from quorate.statistics.inputs.recoding import Recoding
@@ -18,20 +19,20 @@ NO_MEDIANS = (
     " approval. Its log has the command `quorate federation approve` for it; then `quorate federation repeat` gives"
     " them."
 )
-GROUPED_MEDIANS = (
+GROUPED_MEDIANS = Unresolved(
     "Medians and quartiles are approximate: the study began with sites of version 0.6, which counted the values of"
     " groups of people. For exact ones, run the study again."
 )
 
 
-def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequence[str]]) -> Iterator[str]:
+def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequence[str]]) -> Iterator[WarningText]:
     """Yield a warning for each column that was dropped, or has merged categories."""
     for index, reasons in sorted(causes.items()):
         variable = schema.predictors[index]
         because = ", and ".join(reasons)
         if recoding.is_dropped(index):
             hint = _suggest_keeping(variable, schema)
-            yield f"`{variable.name}` is left out, because {because}. No result is adjusted for it. {hint}"
+            yield Unresolved(f"`{variable.name}` is left out, because {because}. No result is adjusted for it. {hint}")
             continue
         names = (*variable.categories, cohort.OTHER)
         merges = []
@@ -40,16 +41,16 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
             if joined:
                 merges.append(f"`{variable.name}[{names[kept]}]` includes {list_names(joined)}")
         hint = _suggest_merging(variable, schema._section)
-        yield f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}. {hint}"
+        yield Expense(f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}. {hint}")
 
 
-def list_lost_groups(schema: Schema, settings: StudySettings, recoding: Recoding | None) -> Iterator[str]:
+def list_lost_groups(schema: Schema, settings: StudySettings, recoding: Recoding | None) -> Iterator[WarningText]:
     """Yield a warning for each result that is missing because the column of its groups was dropped."""
     results = {"curves_by": "are no curves and no log-rank test", "describe_by": "is no table"}
     for setting, result in results.items():
         name = getattr(settings, setting)
         if name and recoding is not None and recoding.is_dropped(survival._find_categories(schema, name, setting)):
-            yield f"There {result} by `{name}` (`{setting}`), because that column is left out."
+            yield Expense(f"There {result} by `{name}` (`{setting}`), because that column is left out.")
 
 
 def _suggest_keeping(variable: Variable, schema: Schema) -> str:

@@ -74,8 +74,8 @@ def describe_plan(schema: Schema) -> Iterator[str]:
         )
 
 
-def warn_of_subgroup(schema: Schema) -> Iterator[str]:
-    """Yield a warning if the estimates are those of a subgroup."""
+def describe_subgroup(schema: Schema) -> Iterator[str]:
+    """Yield a note if the estimates are those of a subgroup."""
     if schema._planned is not None and schema._planned.subgroup is not None:
         yield f"The model is fitted only to the subgroup {_name_subgroup(schema._planned.subgroup)}."
 

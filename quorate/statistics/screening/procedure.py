@@ -11,6 +11,7 @@ import numpy as np
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.settings import StudySettings
+from quorate.core.warning_kinds import WarningText
 from quorate.privacy.threshold_tests import PROOF_SHAPE, decode_verdicts, join_proofs
 from quorate.statistics import Answers, Disclosure, Procedure, Query, cohort
 from quorate.statistics.advice import name_screened_terms
@@ -42,7 +43,7 @@ class Screening:
     scope: Scope
     recoding: Recoding | None = None
     proof: tuple[float, ...] = ()
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[WarningText, ...] = ()
     has_old_sites: bool = False
 
     def run[T](self, procedure: Procedure[T]) -> Procedure[T]:
@@ -58,24 +59,29 @@ class Screening:
             return settings
         return settings.model_copy(update={"min_cell": self.recoding.min_cell})
 
-    def list_warnings(self, settings: StudySettings) -> list[str]:
+    def list_warnings(self, settings: StudySettings) -> list[WarningText]:
         """Return the warnings on changed predictors, and on the results that are lost or approximate."""
         found = [*self.warnings, *notes.list_lost_groups(self.scope.schema, settings, self.recoding)]
         if settings.medians and self.has_old_sites and self.tighten(settings).min_cell > 1:
             found.append(notes.GROUPED_MEDIANS)
         return found
 
-    def describe_cohort(self, settings: StudySettings, test: str = "") -> Procedure[cohort.Description]:
+    def describe_cohort(
+        self, settings: StudySettings, test: str = "", has_repeats: bool = False
+    ) -> Procedure[cohort.Description]:
         """Describe the recoded rows, as `quorate.statistics.cohort.describe` does."""
         schema = self.scope.schema
         if self.recoding is None:
-            return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test))
+            return (
+                yield from cohort.describe(schema, settings, self.scope.sites, _test=test, _has_repeats=has_repeats)
+            )
         describing = cohort.describe(
             schema,
             self.tighten(settings),
             self.scope.sites,
             has_rules=self.recoding.has_rules,
             _test=test,
+            _has_repeats=has_repeats,
         )
         found = yield from self.run(describing)
         return notes.relabel_description(found, schema, settings, self.recoding, self.list_warnings(settings))

@@ -1,4 +1,4 @@
-"""What a sample of a click log shows: numbers that need other bins, and rows that are sorted by their label."""
+"""What a sample of a click log shows: numbers that need other bins, and rows that are sorted by their label or user."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Sequence
 from contextlib import closing
+from itertools import groupby
 
 import numpy as np
 from torch import Tensor
@@ -20,6 +21,9 @@ _LINES = 1000  # in which the values of columns are examined
 _VALUES = 20  # different values from which a column counts as a measurement
 _LEAST_BINS = 4  # over which the usual values of a column must spread
 _ODDS_RATIO, _STANDARD_ERRORS = 2, 5  # by which two shares of clicks must differ
+_USER = re.compile(r"(?i)uid|(user|visitor|customer|member)[\W_]?(id)?")
+_LEAST_USERS = 10  # whose ascending order is not chance
+_REORDER = "sort the rows by time, or shuffle them: (head -n 1 log.csv; tail -n +2 log.csv | shuf) > shuffled.csv"
 _NUMBER = re.compile(r"-?\d{1,18}([.,]\d+)?([eE]-\d+)?")
 
 
@@ -35,8 +39,23 @@ def require_mixed_labels(first: Tensor, last: Tensor) -> None:
             f"{float(first.mean()):.1%} of the first {len(first):,} training rows are clicks, but"
             f" {float(last.mean()):.1%} of the last ones. Rows are streamed in their order, so the model would learn"
             " the label that comes last",
-            "sort the rows by time, or shuffle them: (head -n 1 log.csv; tail -n +2 log.csv | shuf) > shuffled.csv",
+            _REORDER,
         )
+
+
+def require_mixed_users(layout: Layout, schema: Schema) -> None:
+    """Raise `DataError` if the rows of the first block are sorted by a feature that names users, who repeat."""
+    for name in filter(_USER.fullmatch, schema.categories):
+        cells = _read_columns(layout, [name], -1)[name]
+        users = [user for user, _ in groupby(cells)]
+        if len(users) < _LEAST_USERS or len(cells) < 2 * len(users):
+            continue
+        if users in (sorted(users), sorted(users, key=lambda each: (len(each), each))):  # as texts, or as numbers
+            raise DataError(
+                f"the rows of `{layout.path.name}` are sorted by `{name}`. Rows are streamed in their order, so the"
+                " model would see each user in only a few steps, and hardly learn their weights",
+                f"{_REORDER}; or leave `{name}` out of the features",
+            )
 
 
 def describe_label_shift(first: Tensor, test: Tensor) -> list[str]:
@@ -89,11 +108,16 @@ def describe_hashed_numbers(layout: Layout, schema: Schema) -> list[str]:
 
 def _read_cells(layout: Layout, names: Sequence[str]) -> dict[str, set[str]]:
     """Return the different cells of some columns in the first rows."""
+    return {name: set(cells) for name, cells in _read_columns(layout, names, _LINES).items()}
+
+
+def _read_columns(layout: Layout, names: Sequence[str], count: int) -> dict[str, list[str]]:
+    """Return the cells of some columns in the first `count` rows of the first block; -1 means all of them."""
     with closing(read_blocks(layout.path, layout.offset)) as blocks:
-        lines = next(blocks, b"").split(b"\n", _LINES)[:-1]
+        lines = next(blocks, b"").split(b"\n", count)[:-1]
     rows = [split_cells(line.decode(errors="replace"), layout.separator) for line in lines]
     places = {name: layout.column_index(name) for name in names}
-    return {name: {row[place] for row in rows if place < len(row)} for name, place in places.items()}
+    return {name: [row[place] for row in rows if place < len(row)] for name, place in places.items()}
 
 
 def _list_numbers(cells: set[str]) -> Floats:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import json
+
+from quorate.core.errors import RecipeError
 from quorate.tasks.columns.encoding import Feature, format_value
+from quorate.tasks.data_gate.column_settings import toml_key
 from quorate.tasks.records import Schema
 from quorate.tasks.tabular.outcome import _event_name_score, _find_class
 
@@ -27,8 +31,8 @@ def name_censoring(only: str, event: str | int | bool | None) -> str | None:
     return "0" if only == "1" else f"not {only}"
 
 
-def warn_of_event(schema: Schema, is_named: bool) -> list[str]:
-    """Return a study's warning if classes were merged, or if nothing but the alphabet has chosen the event."""
+def describe_event(schema: Schema, is_named: bool) -> list[str]:
+    """Return a study's note if classes were merged, or if nothing but the alphabet has chosen the event."""
     if schema.event is None:
         return []
     name = schema.target.name
@@ -36,10 +40,30 @@ def warn_of_event(schema: Schema, is_named: bool) -> list[str]:
     if len(schema._classes) > 2:
         effect = "" if schema.time is None else ", so competing events are censored"
         return [f"`{name}` has more than two classes: `{other}` counts as no event{effect}."]
-    if is_named or event[:1].isdigit() or _event_name_score(event.casefold()) != _event_name_score(other.casefold()):
+    if is_named or not _is_alphabetical(schema):
         return []
-    setting = "the `event` in [task]" if schema._planned is None else "it with `events` in [plan]"
-    return [
-        f"The event is taken to be `{name}` = `{event}`, by alphabetical order. If it is `{other}`, the estimates are"
-        f" wrong. Name {setting}."
-    ]
+    return [f"The event is `{name}` = `{event}`, by alphabetical order. For `{other}`, write {_advise(schema, other)}."]
+
+
+def require_known_event(schema: Schema, is_named: bool) -> None:
+    """Raise `RecipeError` if only the alphabet tells events from censorings; the other choice is not just a sign."""
+    if schema.time is None or is_named or not _is_alphabetical(schema):
+        return
+    first, second = schema.target.categories
+    raise RecipeError(
+        f"`{schema.target.name}` has the values `{first}` and `{second}`, and nothing says which one is the event",
+        f"write {_advise(schema, first)}, or {_advise(schema, second)}",
+    )
+
+
+def _is_alphabetical(schema: Schema) -> bool:
+    if schema.event is None or schema.target.categories[schema.event][:1].isdigit():
+        return False
+    return len({_event_name_score(each.casefold()) for each in schema.target.categories}) == 1
+
+
+def _advise(schema: Schema, event: str) -> str:
+    value = json.dumps(event, ensure_ascii=False)
+    if schema._planned is None:
+        return f"event = {value} in [task]"
+    return f"events = {{{toml_key(schema.target.name)} = {value}}} in [plan]"

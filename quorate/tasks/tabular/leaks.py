@@ -13,7 +13,7 @@ import numpy as np
 import polars as pl
 from numpy.typing import NDArray
 
-from quorate.core.log import Problem
+from quorate.core.warning_kinds import DataLimit, WarningText
 from quorate.tasks.columns.encoding import Feature, original_values
 from quorate.tasks.records import Floats, Integers
 from quorate.tasks.tabular.splitting import Part
@@ -26,7 +26,7 @@ _LEVELS = 20  # distinct numbers up to which each one is a category
 _SHOWN = 3
 
 
-def warn_of_leaks(train: Part, features: Sequence[Feature]) -> list[str]:
+def warn_of_leaks(train: Part, features: Sequence[Feature]) -> list[WarningText]:
     """Return a warning for each predictor that gives the target away in the training rows; see `fit_features`."""
     if train.person is not None:  # rows of one person would confirm each other
         train = train.select(np.sort(np.unique(train.person, return_index=True)[1]))
@@ -34,7 +34,7 @@ def warn_of_leaks(train: Part, features: Sequence[Feature]) -> list[str]:
         train = train.select(np.sort(np.random.default_rng(0).choice(len(train.rows), _SAMPLE, replace=False)))
     if len(train.rows) < _LEAST_ROWS:
         return []
-    found, target, y, rows = list[str](), features[-1], train.y.numpy(), pl.Series(train.rows)
+    found, target, y, rows = list[WarningText](), features[-1], train.y.numpy(), pl.Series(train.rows)
     for feature in features[:-1]:
         values = original_values(train.selection.columns[feature.name].take(rows), feature)
         judge = _explain_class_leak if target.categories else _explain_regression_leak
@@ -43,7 +43,7 @@ def warn_of_leaks(train: Part, features: Sequence[Feature]) -> list[str]:
                 f"`{feature.name}` may give `{target.name}` away: {reason}. If it is not known at the time of a"
                 " prediction, list the other columns in `predictors`"
             )
-            found.append(Problem(text))
+            found.append(DataLimit(text))
         if len(found) == _SHOWN:
             break
     return found

@@ -109,8 +109,8 @@ def list_class_weights(target: Feature, weights: Mapping[str, float]) -> tuple[l
     )
 
 
-def warn_of_class_weights(weights: object) -> tuple[str, ...]:
-    """Return a warning for those who read a model's probabilities, given the recipe's `class_weights`."""
+def describe_class_weights(weights: object) -> tuple[str, ...]:
+    """Return a note for those who read a model's probabilities, given the recipe's `class_weights`."""
     if not weights or (isinstance(weights, Mapping) and set(weights.values()) == {1}):
         return ()
     return (

@@ -8,7 +8,7 @@ import numpy as np
 import polars as pl
 
 from quorate.core.errors import DataError
-from quorate.core.log import Problem
+from quorate.core.warning_kinds import DataLimit
 from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.people.origins import fold_person
@@ -53,7 +53,7 @@ def number_people(selections: Sequence[Selection], roles: Roles, by_owner: bool)
                 f"some values of `{name}` occur at several owners, and are taken for different people, as real sites"
                 " would take them; if they are the same, their rows may be in both the training and the test data"
             )
-            notes.append(Problem(text))
+            notes.append(DataLimit(text))
         ids = owned
     _, first, inverse = np.unique(ids, return_index=True, return_inverse=True)
     return first[inverse], notes

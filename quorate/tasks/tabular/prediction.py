@@ -35,7 +35,7 @@ class TableReader(Preprocessing):
     Args:
         file: The files on which the model was trained.
         decision: The event and its threshold; None unless the target has two classes, and for old runs.
-        warnings: What holds for all predictions of the model.
+        remarks: What holds for all predictions of the model.
     """
 
     source: Source
@@ -43,7 +43,7 @@ class TableReader(Preprocessing):
     file: str | Sequence[str]
     roles: Roles
     decision: Decision | None
-    warnings: Sequence[str] = ()
+    remarks: Sequence[str] = ()
     _trained: TrainedColumns | None = field(default=None, kw_only=True)
     _ranges: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
 
@@ -52,7 +52,7 @@ class TableReader(Preprocessing):
         read = self._open(path)
         with self.source.reading():
             found = encode_new_rows(read, self.features, self.roles, self._ranges)
-            notes = [*found.notes, *self._note_rows_outside_conditions(read), *self.warnings]
+            notes = [*found.notes, *self._note_rows_outside_conditions(read), *self.remarks]
         return self.describe_outputs(found._replace(notes=notes))
 
     def _open(self, path: Path) -> Callable[..., Rows]:
@@ -74,7 +74,7 @@ class TableReader(Preprocessing):
     def describe_inputs(self) -> list[str]:
         """Name the columns."""
         names = ", ".join(each.name for each in self.features[:-1])
-        return [f"It predicts {self.features[-1].name} from {names}.", *self.warnings]
+        return [f"It predicts {self.features[-1].name} from {names}.", *self.remarks]
 
     def describe_outputs(self, rows: NewRows) -> NewRows:
         """Add the classes and the decision rule."""

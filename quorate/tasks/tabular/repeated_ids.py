@@ -16,7 +16,7 @@ import numpy as np
 import polars as pl
 
 from quorate.core.errors import DataError
-from quorate.core.log import Problem
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.earlier_runs import began_before_0_10
 from quorate.tasks.columns.encoding import as_text
@@ -29,6 +29,8 @@ _OTHER_MEANINGS = "pat|pt|subject|subj|client|user|member|case|pid|eid"  # such 
 _SUFFIX = "(id|key|nr|no|num|number|nummer|code|name)"
 _PERSON = re.compile(f"({_PEOPLE}){_SUFFIX}?|({_OTHER_MEANINGS}){_SUFFIX}")
 _MAYBE_PERSON = re.compile(_OTHER_MEANINGS)
+_PLACES = "clinic|hospital|centre|center|site|facility|practice|ward|school|classroom|village|farm|herd|litter|cluster"
+_CLUSTER = re.compile(f"({_PLACES}|doctor|physician|surgeon|therapist|teacher){_SUFFIX}?|(household|family){_SUFFIX}")
 _ID = re.compile(r"(?i:^|[\W_])(?i:id|key|nr|uuid)$|[a-z](ID|Id|Nr)$")
 _CODE = r"^\p{L}{1,8}[-_ ]?\d{3,}$"
 _FEW = 20  # distinct values up to which a column may well hold categories
@@ -65,7 +67,7 @@ def describe_found_group(name: str) -> str:
     return f"`{name}` repeats, so it is the `group`: a person's rows stay together, and count as one"
 
 
-def require_known_people(rows: Selection, tested: Selection | None, roles: Roles) -> list[str]:
+def require_known_people(rows: Selection, tested: Selection | None, roles: Roles) -> list[WarningText]:
     """Refuse a table in which people seem to have several rows, although nothing says which rows are one person's.
 
     Args:
@@ -81,8 +83,43 @@ def require_known_people(rows: Selection, tested: Selection | None, roles: Roles
     if found is None:
         return []
     if began_before_0_10():
-        return [Problem(f"{found.problem}; in a new run, {found.hint}")]
+        return [Unresolved(f"{found.problem}; in a new run, {found.hint}")]
     raise found
+
+
+def find_cluster_problem(rows: Selection, roles: Roles) -> DataError | None:
+    """Return a regression's error if a predictor varies mainly between clusters, such as clinics, that it ignores.
+
+    The coefficient then rests on the number of clusters, and not on that of the rows (Moulton, Journal of Econometrics
+    32(3), 1986). Only the name tells a cluster from a finer form of a predictor, such as the age behind an age group.
+    """
+    if not _is_checked(roles) or began_before_0_10() or roles._planned is not None or not roles.predictors:
+        return None
+    columns = rows.unfiltered or rows.columns
+    owner = rows.owner if rows.unfiltered is None else np.zeros(len(columns[roles.target].values), dtype=np.int64)
+    predictors = [columns[name] for name in roles.predictors if columns.has(name)]
+    taken = set(map(normalize_name, (roles.target, roles.owner, roles.time, roles.entry, *roles.predictors)))
+    for name, column in columns.items():
+        if normalize_name(name) in taken or not _CLUSTER.fullmatch(_simplify(name)):
+            continue
+        # Sites may number their clusters alike, and a predictor may also vary between sites.
+        ids = pl.DataFrame({"owner": owner, "id": column.values})
+        ids = ids.select(id=pl.struct("owner", "id").rank("dense"), owner=pl.lit(0))
+        clusters = ids["id"].n_unique()
+        if clusters <= max(len(np.unique(owner)), 2) or 2 * clusters > len(ids):
+            continue
+        if any(each.kind == "category" and each.values.n_unique() >= clusters for each in predictors):
+            continue  # each cluster has its own coefficient
+        for each in predictors:
+            found = _correlate_within(ids, each)
+            if found.value > 0.5 and found.p_value < _LEVEL:
+                return DataError(
+                    f"`{each.name}` varies mainly from one `{name}` to another. If the rows of one `{name}` have"
+                    " similar outcomes, intervals would be too narrow",
+                    f"write group = {json.dumps(name, ensure_ascii=False)} in [task]; if they don't, write"
+                    " independent_rows = true there, or name the column of people as `group`",
+                )
+    return None
 
 
 def _is_checked(roles: Roles) -> bool:

@@ -6,7 +6,6 @@ The first party has the labels. If the rows carry keys, each table has an order 
 from __future__ import annotations
 
 import unicodedata
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,8 +15,9 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor, nn
 
-from quorate.core.errors import DataError, QuorateWarning, RecipeError
+from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
+from quorate.core.warning_kinds import DataLimit, issue_warning
 from quorate.tasks.data import Data, digest_stride, hash_tensors
 from quorate.tasks.people.origins import select_origins
 from quorate.tasks.vertical.binned import Inputs
@@ -134,7 +134,7 @@ class PartyTables:
             alike = set.intersection(*({_fold_key(key) for key in self[each].keys or ()} for each in self.names))
             if len(alike) > common:
                 text += f"; with capitals, accents and spaces written alike, it would be {len(alike)}"
-        warnings.warn(QuorateWarning(text), stacklevel=2)
+        issue_warning(DataLimit(text), stacklevel=2)
 
     def require_all(self) -> None:
         """Raise unless this machine has the tables of all parties.

@@ -140,6 +140,11 @@ class Generated:
 
     def compute_log_rank(self):
         rows = self.rows
+        if self.is_clustered and rows.patient.duplicated().any():
+            scores = _compute_scores((rows[["arm"]] == "drug").to_numpy(float), rows, 0, np.zeros(1), "breslow")
+            sums = pd.Series(scores[:, 0], rows.index).groupby([rows.site, rows.patient]).sum()
+            people = sums.groupby("site").transform("size")
+            return sums.sum() ** 2 / (sums**2 * people / (people - 1)).sum()
         if "start" not in rows:
             return survdiff(rows.stop, rows.y, rows.arm, strata=rows.site)[0]
         # `survdiff` fails with both strata and entry times.

@@ -93,7 +93,8 @@ def list_findings(way, folder, rows, tables):
 
 
 def test_every_kind_of_finding_has_a_case():
-    assert {kind for _, _, kind, _ in FAULTS} | {"no outcome", "unmatched", "coded"} == {*_FAULTS, *_LIMITS}
+    tested_apart = {"no outcome", "unmatched", "coded", "site level"}
+    assert {kind for _, _, kind, _ in FAULTS} | tested_apart == {*_FAULTS, *_LIMITS}
 
 
 CHOSEN = FAULTS if ALL_CASES else list({fault[2]: fault for fault in [*FAULTS, *FAULTS[:18:6]]}.values())
@@ -194,7 +195,8 @@ def test_a_doubtful_reading_of_the_recipe_is_named(values, task, text, way, tmp_
     if "rows" in task:
         assert text in " ".join(list_findings(way, tmp_path, rows, tables))
     else:
-        assert text in " ".join(way(tmp_path, rows, tables).regression.warnings)
+        study = way(tmp_path, rows, tables)
+        assert text in " ".join([*study.regression.warnings, *study.notes])
 
 
 def test_codes_that_are_one_number_are_not_merged(tmp_path):

@@ -5,11 +5,11 @@ from quorate.statistics.results import Coefficient
 from tests.runs.report.study.studies import make_study
 
 
-def list_lines(family, estimate, error, p_value=0.5):
+def list_lines(family, estimate, error, p_value=0.5, first=2):
     interval = {"lower": estimate - 2 * error, "upper": estimate + 2 * error}
     term = Coefficient(term="x", variable="x", estimate=estimate, std_error=error, p_value=p_value, **interval)
     regression = make_study().regression.model_copy(update={"family": family, "coefficients": (term,), "warnings": ()})
-    return [" ".join(each.split()) for each in describe(regression)[2:]]
+    return [" ".join(each.split()) for each in describe(regression)[first:]]
 
 
 def test_an_unreadable_ratio_is_given_per_power_of_ten():
@@ -22,4 +22,4 @@ def test_the_ends_of_a_narrow_interval_differ():
 
 
 def test_the_intervals_of_ridge_are_not_passed_off_as_confidence_intervals():
-    assert "not confidence intervals" in list_lines("linear", 1.0, 0.1, p_value=None)[-1]
+    assert "not confidence intervals" in list_lines("linear", 1.0, 0.1, p_value=None, first=1)[0]

@@ -152,7 +152,8 @@ def _draw_curves(curves: Sequence[SurvivalCurve], times: Sequence[float], end: f
     """Draw Kaplan-Meier curves in one figure up to the time `end`, with the numbers at risk below."""
     from matplotlib import ticker, transforms
 
-    has_bands = len(curves) <= _WITH_BANDS
+    has_intervals = any(each.lower is not None for curve in curves for each in curve.survival)
+    has_bands = has_intervals and len(curves) <= _WITH_BANDS
     with open_axes(566, 260) as axes:
         axes.set_xticks(times, [f"{each:,.6g}" for each in times])
         axes.set(xlim=(times[0], end if end > times[0] else end + 1), ylim=(0, 1))

@@ -22,7 +22,7 @@ _TESTS = {
     "Wald": "Wald: chi-square test that all coefficients of the term are 0.",
     "F": "F: test that all coefficients of the term are 0.",
     "proportional hazards": "Proportional hazards: score test of a linear change of the coefficients with time.",
-    "log-rank": "Log-rank: chi-square test of equal curves over all follow-up, stratified by site.",
+    "log-rank": "Log-rank: test of equal curves over all follow-up, stratified by site and clustered by person.",
 }
 
 
