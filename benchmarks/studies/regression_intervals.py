@@ -1,7 +1,8 @@
 """Coverage of a regression's 95 % intervals under default settings, on data that break the textbook's assumptions.
 
 Each study is a call of `quorate.run` on the CSV files of three sites of different sizes, which one process simulates.
-Its recipe has the formula and, for Poisson regression, the family. It names no `group`.
+Its recipe has the formula and, for Poisson regression, the family. It names no `group`, unless the study stops and
+asks for one.
 
 Reading: Each study has three predictors with known coefficients: a number, an arm, and a number without any effect.
 "All" is the share of all their intervals that contain the truth. For a single predictor, chance alone moves the share
@@ -9,6 +10,10 @@ by about 3 points. "Textbook" is the same share for statsmodels' default fit to 
 
 Overdispersed counts are negative binomial, with about four times the variance of Poisson counts. Patients have one to
 six visits, and a column `patient_id`. The binary outcome has a risk of about 40 %.
+
+The twelve clinics have 50 rows each, and a column `clinic`; only the dose varies within them. By default, such a study
+stops. Its intervals are those with the `group` that the error names, and with `min_cell = 1`, since a clinic then
+counts as one person. They accept a `far value` of the third predictor, of which a site has only a few values.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ import statsmodels.formula.api as smf
 
 import quorate
 from benchmarks.support.figures import figure, run
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import DataError, QuorateWarning
 
 TRUTH = {"dose": 0.2, "arm": 0.3, "noise": 0.0}
 FORMULA = "y ~ dose + arm + noise"
@@ -79,18 +84,20 @@ class Scenario(NamedTuple):
 
     draw: Callable[[np.random.Generator], pd.DataFrame]
     family: str = "auto"
+    group: str = ""
 
 
 SCENARIOS = {
     "overdispersed counts": Scenario(draw_counts, "poisson"),
     "repeated patients": Scenario(lambda random: draw_clusters(random, random.integers(1, 7, 150), "patient_id")),
     "binary outcome in a Poisson model": Scenario(draw_binary, "poisson"),
+    "twelve clinics": Scenario(lambda random: draw_clusters(random, np.full(12, 50), "clinic"), group="clinic"),
 }
 
 
 def fit_study(table: pd.DataFrame, scenario: Scenario) -> np.ndarray:
     """Return the intervals (3, 2) that a study reports. Drawing its report would take half of the time."""
-    recipe = {
+    recipe: dict[str, Any] = {
         "workers": len(SITE_SHARES),
         "task": {"name": "table", "file": "*.csv", "formula": FORMULA},
         "program": {"name": "regression", "family": scenario.family},
@@ -101,7 +108,14 @@ def fit_study(table: pd.DataFrame, scenario: Scenario) -> np.ndarray:
         folder = Path(name)
         for site, own in table.groupby("site"):
             own.drop(columns="site").to_csv(folder / f"site-{site}.csv", index=False)
-        done = quorate.run(recipe, data=folder, out=folder / "run")
+        try:
+            done = quorate.run(recipe, data=folder, out=folder / "run")
+        except DataError as error:
+            if f'group = "{scenario.group}"' not in str(error):
+                raise
+            recipe["task"]["group"] = scenario.group
+            recipe["study"] |= {"min_cell": 1, "accept": ["noise: far value"]}
+            done = quorate.run(recipe, data=folder, out=folder / "grouped")
         found = pd.read_csv(done.folder / "coefficients.csv", index_col="term")
     return np.asarray(found.loc[list(TRUTH), ["lower", "upper"]])
 
