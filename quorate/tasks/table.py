@@ -18,8 +18,8 @@ from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import MissingFile, RecipeError
-from quorate.core.log import Problem
 from quorate.core.registry import ADDED
+from quorate.core.warning_kinds import Unresolved
 from quorate.tasks import Task, TaskProperties
 from quorate.tasks.columns import ByName, measures, normalize_name
 from quorate.tasks.columns.conditions import parse_conditions
@@ -217,7 +217,7 @@ def table(
         schema = replace(schema, _scored_family=regression["family"])
         if not loaded.train.absent:  # a site may spell a category otherwise than those that fitted the model
             categorical = [each for each in loaded.features[:-1] if each.kind == "category"]
-            notes += map(Problem, list_surprises(selected.columns, categorical))
+            notes += map(Unresolved, list_surprises(selected.columns, categorical))
     if answer.merged:
         notes.append(f"`{answer.name}` has more than two classes: {answer.categories[0]} counts as no event")
     inputs = choose_inputs(loaded.features, roles._formula)

@@ -52,7 +52,7 @@ def require_known_event(schema: Schema, is_named: bool) -> None:
     first, second = schema.target.categories
     raise RecipeError(
         f"`{schema.target.name}` has the values `{first}` and `{second}`, and nothing says which one is the event",
-        f"write {_advise(schema, first)}, or {_advise(schema, second)}",
+        f"name it as {_advise(schema, first)}, or {_advise(schema, second)}",
     )
 
 

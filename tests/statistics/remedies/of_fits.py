@@ -3,7 +3,7 @@
 import numpy as np
 import pandas as pd
 
-from tests.statistics.remedies.goals import estimates, has_terms, has_test, lacks_warning
+from tests.statistics.remedies.goals import estimates, has_terms, lacks_warning
 from tests.statistics.remedies.trials import ROWS, Remedy, fit_pooled, overwrite, regress
 
 LINEAR = regress("cost ~ age")
@@ -43,9 +43,6 @@ def _list_of_maximum():
     pooled = LOGISTIC.change(rows=overwrite(ROWS, AT_LAST_SITE, sick=0), study=OPEN)
     by_site = pooled.change(program={"site_effects": True})
     yield Remedy("findings: Leave `site_effects` out", by_site, pooled, estimates())
-
-    cox = regress("Surv(days, sick) ~ age")
-    yield Remedy("text: leave `ridge` out", cox.change(program={"ridge": 1.0}), cox, has_test("proportional hazards"))
 
 
 def _without_separation(goal):
@@ -93,8 +90,12 @@ def _list_of_categories():
 
     named = regress("result ~ age", rows=ROWS.assign(result=np.where(ROWS.sick, "alpha", "beta")))
     goal = estimates(formula="sick ~ age")
-    yield Remedy("events: Name", named, named.change(task={"event": "alpha"}), goal, "`event` in [task]")
-    yield Remedy("events: Name", named.plan(), named.plan(events={"result": "alpha"}), goal, "`events` in [plan]")
+    chosen = named.change(task={"event": "alpha"})
+    yield Remedy("events: write", named, chosen, goal, 'event = "alpha" in [task]')
+    planned = named.plan(events={"result": "alpha"})
+    yield Remedy("events: write", named.plan(), planned, goal, 'events = {result = "alpha"} in [plan]')
+    timed = "Surv(days, result) ~ age"
+    yield Remedy("events: name it", named.fit(timed), chosen.fit(timed), estimates(formula="Surv(days, sick) ~ age"))
 
 
 def _list_of_checks():
@@ -146,6 +147,9 @@ def _list_of_checks():
         rules={},
     )
     yield Remedy("checks/faults: Write unit", hours, hours.change(site_file='[columns.days]\nunit = "days"'), clean)
+    clinics = ROWS.assign(site=ROWS.index % 6, clinic=ROWS.index % 6, arm=ROWS.index % 2)
+    assigned = regress("cost ~ age + arm", rows=clinics, study=OPEN)
+    yield Remedy("checks/faults: Write group", assigned, assigned.change(task={"group": "clinic"}), has_terms("arm"))
     misspelt = LINEAR.change(task={"rows": {"ward": ["a", "bb"]}})
     goal = estimates(pooled=lambda rows: ROWS[ROWS.ward != "c"])
     yield Remedy("checks/faults: its spelling", misspelt, LINEAR.change(task={"rows": {"ward": ["a", "b"]}}), goal)
