@@ -240,7 +240,7 @@ async def regression(
         schemes = [each for each in schemes if each.kind != "cross_validation"]
     validations = [await run_unless_withheld("validation", screening.run(validate(scheme, fit))) for scheme in schemes]
     found = [each for each in validations if each is not None]
-    notes = [*describe_subgroup(schema), *describe_plan(schema), *rounds.notes, *missing, *details.notes]
+    notes = [*describe_plan(schema), *describe_subgroup(schema), *rounds.notes, *missing, *details.notes]
     if recoding is not None:
         notes += list_notes(schema, recoding, models.folds)
     parameters = to_parameters(fit.model, details)

@@ -52,7 +52,17 @@ def check_data(schema: Schema, min_cell: int, keeps_results: bool = False) -> Pr
 
 
 def drop_harmless(findings: Sequence[Finding], design: Design) -> list[Finding]:
-    """Return the findings without those on predictors of whole sites, if the sites are few or have intercepts."""
+    """Return the findings without those on single values at a site that can't harm this model.
+
+    A plan has columns that a model doesn't use. A predictor of whole sites is harmless if they are few or have
+    intercepts.
+    """
+    if design._matrix is not None:
+        used = design._matrix.indices.values()
+        unused = [each.name for index, each in enumerate(design.schema.predictors) if index not in used]
+        findings = [
+            each for each in findings if each.kind not in ("constant", "site level") or each.column not in unused
+        ]
     has_intercepts = design.settings.site_effects or design.family == "cox"
     has_intercepts |= any(
         len(each.categories) >= design.sites and any(found[:2] == ("site level", each.name) for found in findings)
