@@ -176,6 +176,8 @@ def case_each_step_of_a_worker_on_a_thin_link_counts_as_a_leaders(folder):
         patch.setattr("quorate.programs.scaling.rule.find_trust", lambda _, lag: 0.5 if lag else 1.0)
         patch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_: 1.0)
         patch.setattr(roster, "FOLLOWING_MARGIN", 0.5)
+        # On a busy machine, it could otherwise sit out the only step that has a gradient.
+        patch.setattr("quorate.programs.local_steps.followers.FollowerAverager.is_behind", lambda _: False)
         with distribute(model, optimizer):
             for step in quorate.split_work(range(100)):
                 optimizer.zero_grad()
