@@ -135,7 +135,7 @@ def _copy_containers(rows: Sequence[Any]) -> Any:
 
 def select(tensor: Tensor, places: Tensor) -> Tensor:
     """Return `tensor[places]`, but faster than PyTorch's indexing."""
-    return tensor.index_select(0, places.flatten().to(tensor.device)).unflatten(0, places.shape)
+    return torch.unflatten(tensor.index_select(0, places.flatten().to(tensor.device)), 0, places.shape)
 
 
 def _stack_tensors(dataset: Any, indices: Sequence[int]) -> list[Tensor] | None:

@@ -168,8 +168,9 @@ def find_noise(
             return None
         high += 2 * _LEVELS
     low = high - _LEVELS
+    is_exact = total(spent, {release._replace(noise_multiplier=1.0): times}).keys() <= {_PLAIN}  # and so never slow
     while find_excess(low) <= 0:
-        if _to_noise(low) < _LEAST_NOISE:
+        if _to_noise(low) < (_NO_NOISE if is_exact else _LEAST_NOISE):
             return _to_noise(low)
         high = low
         low -= _LEVELS

@@ -229,6 +229,12 @@ def test_a_recipe_is_no_way_around_the_officers_limit(monkeypatch, module, home)
         import_module(f"quorate.runs.federation.{module}").join(Path("north.json"), None, home=home)
 
 
+@pytest.mark.parametrize("epsilon", [1, 200])
+def test_steps_with_all_rows_get_the_noise_of_the_gaussian_mechanism(epsilon):
+    noise = accounting.find_noise({}, Release(0.0, "poisson", 400, 400), 4, DELTA, epsilon)
+    assert noise == pytest.approx(2 * accounting.import_accounting().get_sigma_gaussian(epsilon, DELTA), rel=0.003)
+
+
 def test_four_runs_with_a_quarter_get_the_same_noise_and_spend_the_budget():
     noises = []
     for _ in range(4):
