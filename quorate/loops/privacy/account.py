@@ -68,11 +68,12 @@ class Account:
     def make_refusal(self, what: str) -> RunError:
         """Return the error for something that does not fit into a party's budget."""
         remedy = "raise `epsilon` at all parties, since it limits all runs on these data together"
+        other = "name another file as `ledger`" if self.ledger.limit is None else "use another invitation"
         if self.ledger.limit is not None and self.ledger.limit.epsilon == self.limit:
             remedy = f"only the officer may raise the limit: quorate ledger {quote_path(self.path)} --limit EPSILON"
         return RunError(
             f"too little of `epsilon` is left for {what}: {self.describe()}, by its ledger `{self.path}`",
-            f"{remedy}; if the rows are of other people, name another file as `ledger`",
+            f"{remedy}; if the rows are of other people, {other}",
         )
 
     def choose_noise(self, release: Release, times: int, reserve: Releases, prepared: Releases) -> float | None:

@@ -141,10 +141,13 @@ class TimeReport:
             text += f", and this worker computed {computed / made:.0%} of the gradients"
         if self._clock.was_loaded:
             text = f"since the checkpoint, {text}"
-        if self._missed and self._has_own_data:  # whose earlier process may have had a part in them
-            text += f"; the run had done the work of {self._missed} more steps before this process came"
-        elif self._missed:
-            text += f"; the other workers did the work of {self._missed} more steps without this one"
+        missed = self._missed
+        if missed and not self.may_gain:  # the steps with which it has caught up look like a gain
+            missed += self._skipped
+        if missed and self._has_own_data:  # whose earlier process may have had a part in them
+            text += f"; the run had done the work of {missed} more steps before this process came"
+        elif missed:
+            text += f"; the other workers did the work of {missed} more steps without this one"
         if is_cut_off or not self.may_gain:
             self._processes.log(f"{'stopped early' if is_cut_off else 'finished'}: {text}")
             return
