@@ -269,7 +269,16 @@ def test_any_other_recording_is_refused_before_its_first_step(world, order):
         own = agreed(Path("0"))
         contexts = [
             quorate.distributed(own.model, own.optimizer, "auto", federation=federation),
-            proofs.record(own.model, own.optimizer, own.data, steps=4, batch=4, out="proof", signer=Signer(bytes(32))),
+            proofs.record(
+                own.model,
+                own.optimizer,
+                own.data,
+                steps=4,
+                batch=4,
+                out="proof",
+                signer=Signer(bytes(32)),
+                initialize="keep",
+            ),
         ]
         with ExitStack() as stack:
             _, batches = [stack.enter_context(each) for each in contexts[::order]][::order]

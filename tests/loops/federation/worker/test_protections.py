@@ -36,7 +36,7 @@ def start(kind=SGD, steps_before=0, has_noise=False, bundle=None, **settings):
     audited = SimpleNamespace(model=model, optimizer=optimizer, steps=None) if "audits" in settings else None
     own = protections.Protections(script, parts, audited, print)
     with ExitStack() as stack:
-        own.start(Invitation(SimpleNamespace(bundle=bundle), False), [], stack)
+        own.start(Invitation(SimpleNamespace(bundle=bundle, name="north", ca=b""), False), [], stack)
     return own
 
 
