@@ -43,7 +43,7 @@ def compute_alone(trace: Trace, trained: Sequence[Tensor], batch: Mapping[Path, 
     gradients: dict[int, Gradients] = {
         number: Whole(each.reshape(1, -1)) for number, each in compute_gradient(loss, trained).items()
     }
-    weight = torch.ones(()) if mode.own is None else mode.own.detach()
+    weight = loss.new_ones(()) if mode.own is None else mode.own.detach()
     return Computed(loss.detach()[None], weight[None], gradients)
 
 
