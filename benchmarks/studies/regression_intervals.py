@@ -4,16 +4,16 @@ Each study is a call of `quorate.run` on the CSV files of three sites of differe
 Its recipe has the formula and, for Poisson regression, the family. It names no `group`, unless the study stops and
 asks for one.
 
+The twelve clinics have 50 rows each, and a column `clinic`; only the dose varies within them. By default, such a study
+stops. Its intervals are those with the `group` that the error names, and with `min_cell = 1`, since a clinic then
+counts as one person. They accept a `far value` of the third predictor, of which a site has only a few values.
+
 Reading: Each study has three predictors with known coefficients: a number, an arm, and a number without any effect.
 "All" is the share of all their intervals that contain the truth. For a single predictor, chance alone moves the share
 by about 3 points. "Textbook" is the same share for statsmodels' default fit to the pooled rows.
 
 Overdispersed counts are negative binomial, with about four times the variance of Poisson counts. Patients have one to
 six visits, and a column `patient_id`. The binary outcome has a risk of about 40 %.
-
-The twelve clinics have 50 rows each, and a column `clinic`; only the dose varies within them. By default, such a study
-stops. Its intervals are those with the `group` that the error names, and with `min_cell = 1`, since a clinic then
-counts as one person. They accept a `far value` of the third predictor, of which a site has only a few values.
 """
 
 from __future__ import annotations
