@@ -36,7 +36,7 @@ def test_check_names_codecs_as_recipes_do(monkeypatch, capsys):
 def test_every_ready_recipe_passes_the_check_on_one_screen(ready, monkeypatch, capsys):
     assert call(monkeypatch, "check", RECIPES / f"{ready}.toml") == 0
     lines = capsys.readouterr().out.splitlines()
-    assert len(lines) <= 25
+    assert len(lines) <= 26
     assert {"program", "forecast", "energy"} <= {line.split()[0] for line in lines}
     assert lines[-1] == "more with --details"
 

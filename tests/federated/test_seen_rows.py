@@ -17,7 +17,7 @@ from quorate.tasks.data.samples import Samples
 from tests.tiny import classes, training
 
 TRAINING = 'program = {name = "federated", rounds = 1}\noptimizer = {name = "sgd", lr = 0.1}'
-REGRESSION = 'program = {name = "regression"}\npartition = {name = "iid"}'
+REGRESSION = 'program = {name = "regression"}\npartition = {name = "iid"}\nstudy = {accept = ["duplicates"]}'
 
 
 @pytest.mark.parametrize("kinds", [4, 60, 400, 5000, 10**9])

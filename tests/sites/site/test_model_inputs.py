@@ -172,8 +172,9 @@ def test_many_rows_of_one_person_do_not_make_a_category_frequent(ask):
     ids=["outlier", "oldest", "step", "indicator", "missing", "rare number", "target", "class"],
 )
 def test_one_marked_person_gives_the_same_update_as_none(ask, features, marked, ordinary):
-    (with_one,) = ask(make_table(**marked), make_recipe(features))
-    (with_none,) = ask(make_table(**ordinary), make_recipe(features))
+    recipe = make_recipe(features, study={"true_rows": False})
+    (with_one,) = ask(make_table(**marked), recipe)
+    (with_none,) = ask(make_table(**ordinary), recipe)
     assert with_one == pytest.approx(with_none, abs=1e-6)
 
 
