@@ -28,7 +28,10 @@ class Expense(Problem):
 
 
 class DataLimit(Problem):
-    """The data limit what the result can tell, and no setting could mend that."""
+    """The data limit what the result can tell, and no setting could mend that.
+
+    That includes what an earlier release has stored, since a stored run keeps the rules with which it was made.
+    """
 
     __slots__ = ()
 
