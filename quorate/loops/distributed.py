@@ -6,7 +6,7 @@ import inspect
 import os
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial, wraps
 from numbers import Real
@@ -28,6 +28,7 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.collectives import Collective
 from quorate.exchange.sparse_collectives import SparseCollective
 from quorate.loops.division_settings import NAMES, DivisionSettings, read_division
+from quorate.loops.findings import Finding, Findings
 from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.loops.group.machine_mesh import list_machines
 from quorate.loops.group.split_batches import ACTIVE
@@ -87,7 +88,9 @@ def _require_with[**P, C](function: Callable[P, C]) -> Callable[P, C]:
 
 def _read_settings(program: Any, codec: Any, federation: object, settings: Mapping[str, Any]) -> Any:
     """Return the settings of a loop in a process group or in a federation, or raise if one is wrong."""
-    settings = {name: each for name, each in settings.items() if name != "summary"}  # as a framework passes it on
+    # A framework passes these two arguments on among the settings.
+    Findings(settings.get("accept", ()))
+    settings = {name: each for name, each in settings.items() if name not in ("summary", "accept")}
     if federation is None:
         for name in settings if isinstance(program, str) and ":" not in program else ():  # a user's own takes any
             if hint := suggest_protection(name):
@@ -139,6 +142,7 @@ def distributed(
     reuse_outputs: bool | None = None,
     data: Literal["same", "split"] | None = None,
     epochs: int | None = None,
+    accept: Collection[Finding] = (),
     steps: int | None = _UNSET,
     max_gain: float | None = _UNSET,
     divide: bool | None = _UNSET,
@@ -223,6 +227,8 @@ def distributed(
             compares their samples.
         epochs: With `samples`, the number of passes of `split_work`, on which the noise of `privacy` depends unless
             `steps` is given. None reads it from the `range` around the loop.
+        accept: The names of findings that would stop the script, but are intended, such as `["same batches"]`. The
+            error of such a finding gives its name. The workers of a federation need not agree on this argument.
         steps: The length of the loop, in one machine's steps. The workers average after that step, so the script's
             last validation and save see the final model. A federation's run ends there. Default: unknown.
         max_gain: The most steps of one machine that a step with `split_work` counts for. It limits how far the
@@ -331,6 +337,7 @@ def distributed(
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
     facts = ScriptFacts(accumulation, reuse_outputs, data, epochs)
     facts.require_valid()
+    Findings(accept)  # which refuses unknown names, also in a single process
     summary_path = find_summary_path(summary)
     objects = ScriptObjects(scheduler, sampler, scaler, accelerator)
     rehearsal = find_recording(chosen)
@@ -348,18 +355,18 @@ def distributed(
             summary_path = rehearsal.summary_path
             device = "cpu"  # NCCL would need a GPU for each process
         if federation is None:
-            loop = stack.enter_context(_run_in_group(model, optimizer, chosen, device, timeout, facts))
+            loop = stack.enter_context(_run_in_group(model, optimizer, chosen, device, timeout, accept, facts))
         else:
             from quorate.loops.federation.worker.loop import FederatedLoop
 
-            team, inner = stack.enter_context(_form_team(model, optimizer, device, timeout))
+            team, inner = stack.enter_context(_form_team(model, optimizer, device, timeout, accept))
             own = read_own_data(settings.get("samples"), chosen.weighting)
             named = {*settings, *(program if isinstance(program, Mapping) else ())}
             if own is not None and named.isdisjoint(("secure_aggregation", "privacy")):
                 own = own._replace(has_default_masks=True)
             arguments = (federation, team, timeout or _TIMEOUT, objects, settings.get("offload"), audited)
             of_worker = (settings.get("run"), own, inner, settings.get("privacy"))
-            loop = stack.enter_context(FederatedLoop(model, optimizer, chosen, *arguments, *of_worker))
+            loop = stack.enter_context(FederatedLoop(model, optimizer, chosen, *arguments, *of_worker, accept=accept))
         step = loop._step
         step.script.given = step.script.facts = facts
         _read_division(chosen, settings).apply(step.script.division)
@@ -424,7 +431,7 @@ def _is_one_sharded_node(model: nn.Module, timeout: float | None) -> bool:
 
 @contextmanager
 def _form_team(
-    model: nn.Module, optimizer: Any, device: str | None, timeout: float | None
+    model: nn.Module, optimizer: Any, device: str | None, timeout: float | None, accept: Collection[Finding]
 ) -> Iterator[tuple[Team, Loop | None]]:
     """Yield the script's processes, which are one worker of a federation, and the loop of their gradients."""
     found = _find_device(model)
@@ -437,7 +444,8 @@ def _form_team(
         with join_processes(found, device or found.type, timeout) as node:
             yield Team(Replicas(node, node.device), is_sharded=True), None
     elif _count_processes() > 1:
-        with _run_in_group(model, optimizer, LoopSettings("synchronous_sgd", None, {}), device, timeout) as group:
+        chosen = LoopSettings("synchronous_sgd", None, {})
+        with _run_in_group(model, optimizer, chosen, device, timeout, accept) as group:
             yield Team(group._group.model.everyone, group._group), group
     else:
         yield Team(), None
@@ -449,7 +457,13 @@ def _wrap_saving(accelerator: Any, loop: Loop) -> AbstractContextManager[None]:
 
 @contextmanager
 def _run_in_group(
-    model: nn.Module, optimizer: Any, chosen: LoopSettings, device: str | None, timeout: float | None, facts: Any = None
+    model: nn.Module,
+    optimizer: Any,
+    chosen: LoopSettings,
+    device: str | None,
+    timeout: float | None,
+    accept: Collection[Finding],
+    facts: Any = None,
 ) -> Iterator[DistributedLoop]:
     """Run a program on the processes of the script's process group."""
     found = _find_device(model)
@@ -461,6 +475,7 @@ def _run_in_group(
         chosen.require_runnable(node.size)
         settings: dict[str, Any] = {"exchange": chosen.exchange, "seed": chosen.seed, "steps": chosen.steps}
         settings["bits"] = chosen.bits or None
+        settings["accept"] = accept
         if chosen.own is not None:
             settings |= {"samples": chosen.own.rows, "weighting": "samples" if chosen.own.counts_rows else "equal"}
         loop = DistributedLoop(model, optimizer, chosen.program, node, max_gain=chosen.max_gain, **settings)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -17,6 +17,7 @@ from quorate.core.warning_kinds import Expense, Unresolved
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 from quorate.loops.bits_setting import read_bits
+from quorate.loops.findings import Finding
 from quorate.loops.group.loads import find_share, has_memory
 from quorate.loops.group.loop_state import warn
 from quorate.loops.group.meetings import Meetings
@@ -66,7 +67,7 @@ class DistributedLoop(Loop):
         weights: The weights of the workers in averages, the same on all; they sum to 1. None: equal weights.
         seed: The seed of stochastic codecs.
         steps: The step of the first optimizer after which the workers average, as at the end of the context.
-        max_gain: See `quorate.distributed`, as for `samples`, `weighting` and `bits`.
+        max_gain: See `quorate.distributed`, as for `samples`, `weighting`, `bits` and `accept`.
 
     Raises:
         QuorateError: If optimizers share a parameter, or one calls its closure at other weights. At the end of the
@@ -102,9 +103,10 @@ class DistributedLoop(Loop):
         samples: int | None = None,
         weighting: str = "samples",
         bits: int | None = None,
+        accept: Collection[Finding] = (),
     ) -> None:
         """Unwrap the model and optimizers, and attach the distributed program to each optimizer."""
-        script = WatchedScript(model, optimizer, length=steps)
+        script = WatchedScript(model, optimizer, length=steps, accept=accept)
         own = read_own_data(samples, weighting)
         settings = (weights, seed, steps, max_gain, own, read_bits(bits, get_traits(program).equal_replicas))
         self._group = GroupTransport(script, program, node, exchange or Exchange(), *settings)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cached_property, partial
 from typing import Any
@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.warning_kinds import Unresolved
+from quorate.loops.findings import Finding, Findings
 from quorate.loops.parties.same_model import tell_of_outside_parameters
 from quorate.loops.script import distributed_checkpoints, search
 from quorate.loops.script.between_passes import BetweenPasses
@@ -51,6 +52,7 @@ class WatchedScript:
 
     Args:
         length: The argument `steps`.
+        accept: The argument of that name.
 
     Raises:
         QuorateError: If the optimizers can't train the model.
@@ -60,8 +62,14 @@ class WatchedScript:
     _transport: Transport
 
     def __init__(
-        self, model: nn.Module, optimizer: Any, sends_gradients: bool = True, length: int | None = None
+        self,
+        model: nn.Module,
+        optimizer: Any,
+        sends_gradients: bool = True,
+        length: int | None = None,
+        accept: Collection[Finding] = (),
     ) -> None:
+        self.findings = Findings(accept)
         self._length = length
         self.noisy_optimizers = _list_noisy_optimizers(optimizer)
         if sends_gradients and any(self.noisy_optimizers):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import TracebackType
 from typing import Any, NoReturn
@@ -13,6 +13,7 @@ from torch import nn
 from quorate.core.errors import QuorateError
 from quorate.loops.federation.setup import Settings
 from quorate.loops.federation.worker.transport import ServerTransport
+from quorate.loops.findings import Finding
 from quorate.loops.loop import Loop
 from quorate.loops.node.team import Team
 from quorate.loops.parties.party import OwnData
@@ -47,8 +48,10 @@ class FederatedLoop(Loop):
         own: OwnData | None = None,
         inner: Loop | None = None,
         privacy: DifferentialPrivacy | None = None,
+        *,
+        accept: Collection[Finding] = (),
     ) -> None:
-        script = WatchedScript(model, optimizer, sends_gradients=False, length=settings.steps)
+        script = WatchedScript(model, optimizer, sends_gradients=False, length=settings.steps, accept=accept)
         self._is_audited = audited is not None
         self._team = team
         self._server = ServerTransport(
