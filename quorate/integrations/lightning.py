@@ -300,7 +300,7 @@ class QuorateStrategy(ShardingStrategy):
                 )
             elif self.loop is not None and is_alone:
                 if trainer.is_global_zero or self.loop.is_sharded:
-                    stack.enter_context(self.loop.common())
+                    stack.enter_context(self.loop._show_common())
             elif self.loop is not None:
                 _average_copies(self.loop, trainer)
                 stack.enter_context(self.loop._evaluate_on_all(_has_made_last_step(trainer)))

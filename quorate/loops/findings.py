@@ -7,7 +7,19 @@ from typing import Literal, get_args
 
 from quorate.core.errors import QuorateError, RecipeError, suggestion
 
-Finding = Literal["same batches",]
+Finding = Literal[
+    "same batches",
+    "different rates",
+    "different updates",
+    "different weights",
+    "own denominators",
+    "own model",
+    "pass without steps",
+    "schedule length",
+    "stochastic rounding",
+    "untested optimizer",
+    "untracked buffer",
+]
 _KNOWN: tuple[Finding, ...] = get_args(Finding)
 
 
@@ -29,6 +41,7 @@ class Findings:
             if name not in _KNOWN:
                 raise RecipeError(f"`accept` has the unknown finding {name!r}", suggestion(str(name), _KNOWN))
         self._accepted = frozenset(accept)
+        self._deferred: tuple[Finding, str, str] | None = None
 
     def is_accepted(self, name: Finding) -> bool:
         """Return whether the script has accepted a finding."""
@@ -38,3 +51,17 @@ class Findings:
         """Raise a `QuorateError` with a problem and its remedy, unless the script has accepted this finding."""
         if not self.is_accepted(name):
             raise QuorateError(problem, f'{remedy}; if you mean it, pass accept=["{name}"]')
+
+    def defer(self, name: Finding, problem: str, remedy: str) -> None:
+        """Do the same at the next step. If none follows, an error would only throw away a finished training."""
+        if not self.is_accepted(name):
+            self._deferred = (name, problem, remedy)
+
+    def raise_deferred(self) -> None:
+        """Raise the error of `defer`, if there is one."""
+        if self._deferred is not None:
+            self.require_accepted(*self._deferred)
+
+    def describe_deferred(self) -> str:
+        """Return the problem and the remedy of `defer`, or ""."""
+        return "" if self._deferred is None else "; ".join(self._deferred[1:])

@@ -41,14 +41,18 @@ class Loop(ABC):
             step.start(stack)
             self._cleanup = stack.pop_all()
 
-    @contextmanager
-    def common(self) -> Iterator[None]:
+    def common(self) -> AbstractContextManager[None]:
         """Load the last model that all workers have in common within this context, without any communication.
 
         Any processes may enter it, and training does not change. The model lacks the steps that have not been averaged
         yet. In a process group, all processes can resume from a checkpoint that one writes here, with that process's
         optimizer.
         """
+        return self._show_common()
+
+    @contextmanager
+    def _show_common(self) -> Iterator[None]:
+        """Do what `common` does; if the program keeps no common model, leave the worker's own."""
         script = self._script
         if self._has_ended or self.is_over or script.shown.is_active:
             yield

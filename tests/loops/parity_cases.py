@@ -142,9 +142,9 @@ MISTAKES = {
     "no parameter of the model": make_script(make=lambda _: habits.create()[1]),
     "LBFGS computes": with_optimizer(torch.optim.LBFGS),
     "no optimizer of the loop has": make_script(make=leave_out_an_optimizer),
+    "and extrapolate": make_script(DILOCO, after_step=lambda model, *_: model[0].bias.data.zero_()),
     "would be undone": make_script(after_step=step_within_average),
     "saves this worker's own": make_script(after_step=lambda model, *_: model.state_dict()),
-    "validates this worker's own": make_script(after_step=lambda model, *_: model.eval()),
     "a trial of the optimizer `Unreadable` has failed": with_optimizer(Unreadable),
 }
 """By a part of their warning or error."""
@@ -244,11 +244,6 @@ DIFFERENCES = {
         "several gradients",
         "",
     ),
-    "writes to weights under": (
-        make_script(DILOCO, after_step=lambda model, *_: model[0].bias.data.zero_()),
-        "and extrapolate",
-        "and extrapolate",
-    ),
     "writes to weights": (
         make_script(LOCAL | {"steps": None}, after_step=lambda model, *_: model[0].bias.zero_()),
         "",
@@ -343,8 +338,7 @@ def case_replicas_that_drift_apart_are_made_equal(folder):
         def move(self, parameter, state, change):
             parameter.add_(change * (torch.rand_like(change) if state["step"] % 4 == 0 else 1))
 
-    with nullcontext() if join() else pytest.warns(QuorateWarning, match="different weights"):
-        assert torch.equal(*train_heads(DrawsLater, {}, 13))
+    assert torch.equal(*train_heads(DrawsLater, {}, 13))
 
 
 def case_moments_are_averaged_unless_their_step_sizes_differ(folder):

@@ -144,15 +144,14 @@ def case_an_ended_loop_hands_its_state_over_and_the_next_one_frees_it():
 def case_constants_do_not_travel_and_local_steps_do_not_communicate():
     model, optimizer = create()
     model.register_buffer("table", torch.ones(70_000))
-    with quorate.distributed(model, optimizer) as loop:
+    with quorate.distributed(model, optimizer, accept=["untracked buffer"]) as loop:
         train(model, optimizer, range(4))
         assert loop._node.trace.sent_bytes[dist.get_rank()] < model.table.nbytes / 10
         unpickled = pickle.loads(pickle.dumps(model))
         assert b"quorate" not in pickle.dumps(unpickled)
         unpickled.load_state_dict(unpickled.state_dict())
         model.table.data += dist.get_rank() + 1
-        with warns("`table` has begun to change"):
-            train(model, optimizer, range(32))
+        train(model, optimizer, range(32))
         assert model.table[0] == 2
     model, optimizer = create_stateful()
     with quorate.distributed(model, optimizer, DILOCO) as loop:

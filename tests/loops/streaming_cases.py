@@ -383,8 +383,8 @@ def case_a_program_without_a_common_model_says_so(folder):
         with warnings.catch_warnings(action="error"), loop.common():
             assert_replicated(model)
         train(model, optimizer, [3])
-        with pytest.warns(UserWarning, match="shows this worker's own"), loop.common():
-            pass
+        with loop.common():
+            assert "had no common model" in loop._script.findings.describe_deferred()
 
 
 def case_auto_resumes_from_its_common_model(folder):

@@ -8,14 +8,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from torch import Tensor
 
 from quorate.core.log import print_event
-from quorate.core.warning_kinds import Unresolved
 from quorate.exchange.codecs.identity import Identity
 from quorate.loops.group.loads import LoadAdoption
 from quorate.loops.group.loop_checkpoints import LoopCheckpoints
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.replicated_model import ReplicatedModel
 from quorate.loops.script.sharding import get_local, reshard
-from quorate.loops.script_warnings import warn_in_script
 from quorate.loops.step.watched import WatchedScript
 
 _AVERAGES_SHARE = 0.03  # of the run's steps that the averages after its passes may cost
@@ -39,7 +37,6 @@ class GroupModel:
         self._checkpoints = checkpoints
         self._traits = loops[0].traits
         self._averaged_at = 0  # the step of the last average of all
-        self._warned: set[OptimizerLoop] = set()
         self._has_told_of_lag = False
         self.has_shown_mean = False
         """Whether the script has seen the workers' mean since the last step."""
@@ -98,21 +95,24 @@ class GroupModel:
             yield
 
     def _find_common_values(self, loop: OptimizerLoop) -> list[tuple[Tensor, Tensor]]:
-        """Return the tensors that may differ between workers, each with its last common values; warn if none exist."""
+        """Return the tensors that may differ between workers, each with its last common values, if any exist."""
         values = loop.find_common_model()
         if values is not None:
             loaded = self._loads.find_changed(loop) or ()  # which are the next common values
             tensors = loop.trained | loop.find_statistics()
             return [(get_local(each), values[name]) for name, each in tensors.items() if name not in loaded]
-        if loop.has_own_model() and loop not in self._warned:
-            self._warned.add(loop)
-            warn_in_script(
-                Unresolved(
-                    f"after step {loop.steps}, `{loop.name or 'this program'}` has no common model, so `loop.common()`"
-                    " shows this worker's own; `loop.averaged()` on all processes gives their average"
-                )
-            )
         return []
+
+    def expect_common_model(self) -> None:
+        """Refuse a script that asks for a common model of a program that has none now."""
+        for loop in self._loops:
+            if loop.find_common_model() is None and loop.has_own_model():
+                self._script.findings.defer(
+                    "own model",
+                    f"after step {loop.steps}, `{loop.name or 'this program'}` had no common model, so `loop.common()`"
+                    " has shown this worker's own",
+                    "use `loop.averaged()` on all processes, which gives their average",
+                )
 
     def count_lag(self) -> int:
         """Return a stream's cycle, or else the steps since the last synchronisation."""

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import torch
+from torch import Tensor
 from torch.nn import functional
 
 from quorate.core.errors import QuorateError
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.log import print_event
+from quorate.loops.findings import Findings
 from quorate.loops.group.common_draws import CommonDraws
 from quorate.loops.group.program_adapter import LoopTraining
 from quorate.loops.node.replicas import Replicas
 from quorate.loops.script.model_views import ParametersView
 from quorate.loops.script.sharding import get_local
-from quorate.loops.script_warnings import warn_in_script
 
 _COMPARED = 4096  # entries of the replicas
 _STEPS_BETWEEN_COMPARISONS = 64
@@ -22,7 +24,11 @@ _STEPS_BETWEEN_COMPARISONS = 64
 class EqualReplicas:
     """The processes that hold the same parameters of one optimizer; all of them must make the same calls."""
 
-    def __init__(self, training: LoopTraining, replicas: Replicas, list_unoptimized: Callable[[], list[str]]) -> None:
+    def __init__(
+        self, training: LoopTraining, replicas: Replicas, list_unoptimized: Callable[[], list[str]], findings: Findings
+    ) -> None:
+        self._findings = findings
+        self._have_differed = False
         self._list_unoptimized = list_unoptimized
         self._training = training
         self.replicas = replicas
@@ -73,7 +79,8 @@ class EqualReplicas:
             return
         self.due = step + min(step, _STEPS_BETWEEN_COMPARISONS)
         entries = view.flat_layout.parameters.numel
-        if not self.replicas.find_different([view.sample(entries // _COMPARED | 1, entries)]):
+        sample = view.sample(entries // _COMPARED | 1, entries)
+        if not self.replicas.find_different([sample]):
             return
         if names := self._list_unoptimized():
             raise QuorateError(
@@ -81,16 +88,27 @@ class EqualReplicas:
                 " gradient differs between them, and so does a norm that includes it",
                 "clip only the optimizer's parameters, or freeze the others by `requires_grad_(False)`",
             )
+        # The first difference may come from random numbers, which are equal from now on.
+        if self._have_differed and self._exceeds_rounding(sample):
+            self._findings.require_accepted(
+                "different updates",
+                "equal gradients keep giving the workers different weights, as with an optimizer that also uses its"
+                " worker's own loss or Hessian, so only the updates of rank 0 would count",
+                'use "local_sgd", which averages the weights',
+            )
+        if not self._have_differed and self.replicas.node.rank == 0:
+            print_event("equal gradients have given the workers different weights; all continue from those of rank 0")
+        self._have_differed = True
         self.due = 0
         self.follow_rank_zero(view)
         self.draws.expect_draws()
-        if self.replicas.node.rank == 0:
-            warn_in_script(
-                Unresolved(
-                    "equal gradients have given the workers different weights, as with an optimizer that also uses its"
-                    " worker's own loss or Hessian; all continue from those of rank 0 whenever that is found"
-                )
-            )
+
+    def _exceeds_rounding(self, sample: Tensor) -> bool:
+        """Return whether any replica shares fewer than half of its digits with rank 0; processors round differently."""
+        first = sample.clone()
+        self.replicas.broadcast([first])
+        tolerance = torch.finfo(sample.dtype).eps ** 0.5 * torch.linalg.vector_norm(first)
+        return any(self.replicas.gather_json(bool(torch.linalg.vector_norm(sample - first) > tolerance)))
 
     def follow_rank_zero(self, view: ParametersView) -> None:
         """Continue from the weights and the optimizer of rank 0."""

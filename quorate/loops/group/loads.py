@@ -7,7 +7,8 @@ from collections.abc import Iterable, Sequence
 from torch import nn
 
 from quorate.core.errors import QuorateError
-from quorate.core.warning_kinds import Expense, Unresolved
+from quorate.core.log import print_event
+from quorate.core.warning_kinds import Expense
 from quorate.exchange.codecs.identity import Identity
 from quorate.loops.group.loop_state import warn
 from quorate.loops.group.optimizer_loop import OptimizerLoop
@@ -161,17 +162,23 @@ class LoadAdoption:
         different = replicas.find_different([get_local(each) for name, each in loop.trained.items() if name in names])
         replicas.overwrite(different)
         if different and warns:
-            warn(
-                self._model.everyone,
-                Unresolved(
-                    f"the workers have loaded different weights before step {loop.steps + 1}, and computed its gradient"
-                    " with them; all continue from those of rank 0. Load the same weights on all, or before the `with`"
-                ),
-            )
+            self._tell_of_different_loads(loop, are_own_models=may_differ and all(found))
         if _remembers_parameters(loop):
             if warns:
                 self._warn_of_restart(loop, f"weights were loaded after step {loop.steps}")
             self.restart(loop)
+
+    def _tell_of_different_loads(self, loop: OptimizerLoop, are_own_models: bool) -> None:
+        """Stop, unless each worker has loaded a model for local steps, whose gradients come from different weights."""
+        problem = f"the workers have loaded different weights before step {loop.steps + 1}"
+        if not are_own_models:
+            self._script.findings.require_accepted(
+                "different weights",
+                f"{problem}, and computed its gradient with them",
+                "load the same weights on all processes, or before the `with`",
+            )
+        elif self._model.everyone.node.rank == 0:
+            print_event(f"{problem}; all continue from those of rank 0")
 
     def _warn_of_restart(self, loop: OptimizerLoop, cause: str) -> None:
         loses_nothing = loop.traits.steps_locally and loop.traits.saves_messages  # its codec has no state

@@ -140,7 +140,7 @@ class OptimizerLoop:
         self.record = StepRecord()
         self.trained: dict[str, Tensor] = {}
         """The parameters that the program knows, by name: those that are trainable, or have been."""
-        self.equal = EqualReplicas(training, replicas, lambda: script.unoptimized.names)
+        self.equal = EqualReplicas(training, replicas, lambda: script.unoptimized.names, script.findings)
         self.keeps_gradients = False
         """Whether each process keeps its own gradients, since the caller averages the models."""
         self.is_averaged = True

@@ -22,8 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.torch_internals import DDP_IGNORED, count_writes, get_buffer_table, get_storage_id
-from quorate.core.warning_kinds import Unresolved
-from quorate.loops.group.loop_state import warn
+from quorate.loops.findings import Findings
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.node.replicas import Replicas
 from quorate.loops.script.checksums import compute_checksums
@@ -247,7 +246,7 @@ class BufferSync:
             it. The script may have written to them after the step.
     """
 
-    def __init__(self, state: OutsideState, follows_ddp: bool) -> None:
+    def __init__(self, state: OutsideState, findings: Findings, follows_ddp: bool) -> None:
         self.source = 0
         """The rank whose buffers count."""
         self.is_paused = False
@@ -255,6 +254,7 @@ class BufferSync:
         self.hide_calls: Callable[[], AbstractContextManager[None]] = nullcontext
         """Returns a context whose collective calls don't count as the script's."""
         self._state = state
+        self._findings = findings
         self._follows_ddp = follows_ddp
         self._slots = self._find_slots()
         self._seen: dict[Slot, tuple[object, Fingerprint]] = {}
@@ -346,18 +346,20 @@ class BufferSync:
         self._may_change = any(changing) or (any(counts) and self._steps < _FIRST_AUDITS)
         if len(set(digests)) == 1:
             return
-        for name in self._state.send_different(everyone, self._slots, prints, self.source):
+        different = self._state.send_different(everyone, self._slots, prints, self.source)
+        for name in different:
             self._changing.add(self._slots[name])
             self._may_change = True
-            if name in overlooked and self._steps > _FIRST_AUDITS:
-                warn(
-                    everyone,
-                    Unresolved(
+        # With local steps, each worker has its own buffers for many steps anyway.
+        if audits and self._follows_ddp and self._steps > _FIRST_AUDITS:
+            for names in everyone.gather_json([name for name in different if name in overlooked]):
+                for name in names:
+                    self._findings.require_accepted(
+                        "untracked buffer",
                         f"the buffer `{name}` has begun to change through `.data`, so the workers had different values"
-                        f" for up to {_AUDIT_PERIOD} synchronisations; write to the buffer itself, within"
-                        " `torch.no_grad()`"
-                    ),
-                )
+                        f" for up to {_AUDIT_PERIOD} steps",
+                        "write to the buffer itself, within `torch.no_grad()`",
+                    )
 
     def _read_buffers(self, audits: bool) -> Collection[str]:
         """Update the fingerprints that may be outdated, and name the changes that only an audit has found."""

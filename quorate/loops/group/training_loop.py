@@ -12,8 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
+from quorate.core.log import print_event
 from quorate.core.program_traits import get_traits
-from quorate.core.warning_kinds import Expense, Unresolved
+from quorate.core.warning_kinds import Expense
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 from quorate.loops.bits_setting import read_bits
@@ -29,6 +30,8 @@ from quorate.loops.script.distributed_checkpoints import CLOCK_KEY
 from quorate.loops.script_warnings import warn_in_script
 from quorate.loops.step.step import Step
 from quorate.loops.step.watched import WatchedScript
+
+_ABSENCE = "since not all processes call it: some have left the loop, or skip that line"
 
 
 def _as_module(copy: Any) -> nn.Module:
@@ -178,12 +181,7 @@ class DistributedLoop(Loop):
         synchronisations stay at their steps.
         """
         if not self._has_ended and not self._group.passes.synchronize():
-            self._warn_of_absence("`loop.synchronize()`", "has no effect")
-
-    def _warn_of_absence(self, what: str, effect: str) -> None:
-        warn_in_script(
-            Unresolved(f"{what} {effect}, since not all processes call it: some have left the loop, or skip that line")
-        )
+            print_event(f"`loop.synchronize()` has no effect, {_ABSENCE}; the workers average at the loop's end")
 
     def average_copy(self, model: Any) -> None:
         """Average a copy of the model over the workers, in place. All processes must call this.
@@ -200,7 +198,21 @@ class DistributedLoop(Loop):
         if all_call:
             self._model.outside.unify_copy(copy, find_share(self._loops[0], self._model.replicas))
         else:
-            self._warn_of_absence("`loop.average_copy()`", "has no effect")
+            warn_in_script(
+                Expense(f"`loop.average_copy()` has no effect, {_ABSENCE}. The copy lacks the others' last steps")
+            )
+
+    @contextmanager
+    def common(self) -> Iterator[None]:
+        """Load the last model that all workers have in common within this context; see `Loop.common`.
+
+        Raises:
+            QuorateError: At the next step, if the program keeps no such model, and the workers' models differ.
+        """
+        if not self._has_ended and not self._script.shown.is_active:
+            self._group.common.expect_common_model()
+        with self._show_common():
+            yield
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
@@ -250,8 +262,8 @@ class DistributedLoop(Loop):
                 if all_call and saves:
                     stack.enter_context(group.checkpoints.save_on_all())
             if not all_call:
-                self._warn_of_absence(what, "shows only the last common model")
-                stack.enter_context(self.common())
+                warn_in_script(Expense(f"{what} lacks the others' steps since the last average, {_ABSENCE}"))
+                stack.enter_context(self._show_common())
             yield
 
     def _note_shown_mean(self) -> AbstractContextManager[None]:
@@ -277,11 +289,11 @@ class DistributedLoop(Loop):
             warn(
                 self._model.everyone,
                 Expense(
-                    f"not all processes save after step {self._group.processes.get_step()}, so the file has their last"
-                    " common model, with this process's own buffers; save on all processes"
+                    f"not all processes save after step {self._group.processes.get_step()}, so the file lacks the"
+                    " others' steps since the last average, and has this process's own buffers; save on all processes"
                 ),
             )
-        return self.common()
+        return self._show_common()
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this process's state: its own parameters, and the states of optimizer, program and codec.

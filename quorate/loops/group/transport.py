@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.core.program_traits import get_traits
-from quorate.core.warning_kinds import Expense
+from quorate.core.warning_kinds import Expense, SpeedLimit
 from quorate.engines.processes.machine_node import MachineNode
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
@@ -231,7 +231,7 @@ class GroupTransport:
             gradients.sharing.watch_losses(self._joins_batches, stack)
         if loops[0].training.data.shares_gradients:
             gradients.sharing.correct_norms()
-        self.buffers = BufferSync(model.outside, follows_ddp=self._traits.equal_replicas)
+        self.buffers = BufferSync(model.outside, script.findings, follows_ddp=self._traits.equal_replicas)
         stack.callback(self.buffers.close)
         for number, loop in enumerate(loops):
             # The programs are closed last: they may be in the next step already, and their messages for that step must
@@ -397,7 +397,7 @@ class GroupTransport:
             clock = self._script.clock
             if clock.was_loaded:  # a checkpoint without the program's state starts the program's count again
                 clock.outlook.earlier_steps = max(0, clock.updates - loop.steps)
-            self._script.first_batch.compare(loop.trained.values(), self.model.everyone, self._script.same_batch_remedy)
+            self._compare_first_batches(loop)
             data = self.processes.gather(self._script.describe_data())
             if len(data) > 1 and any(data[0]) and all(each == data[0] for each in data):
                 self._script.tell_of_repeated_data(f"since all {len(data)} workers read the same data")
@@ -405,6 +405,19 @@ class GroupTransport:
             if self._traits.equal_replicas or loop.training.undoes_merges:
                 self._equalize_optimizers()
         self._loads.begin_step(loop)
+
+    def _compare_first_batches(self, loop: OptimizerLoop) -> None:
+        """Equal batches give the result of one process, unless a clock counts them as the work of several."""
+        script = self._script
+        are_equal = script.first_batch.is_same_on_all(loop.trained.values(), self.model.everyone)
+        remedy = script.same_batch_remedy
+        if not are_equal or not remedy or script.findings.is_accepted("same batches"):
+            return
+        problem = f"all {self.model.everyone.node.size} processes have computed the same first batch"
+        if script.clock.is_used:
+            problem += ", so the run would train on fewer samples than one machine"
+            script.findings.require_accepted("same batches", problem, remedy)
+        self.processes.warn(SpeedLimit(f"{problem}, so they duplicate each other's work; {remedy}"))
 
     def _equalize_optimizers(self) -> None:
         """Give all workers one state, since a constructor may have copied weights before they became rank 0's."""

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import RecipeError
 from quorate.core.warning_kinds import Expense, WarningText
+from quorate.loops.findings import Findings
 from quorate.loops.parties.batch_norm import list_batch_norms, refuse_batch_norm
 from quorate.loops.parties.sums import Sums
 from quorate.training.step_response import StepResponse
@@ -116,6 +117,8 @@ class Party:
         self.max_gain = max_gain
         self.warn = warn
         self.log = log
+        self.findings = Findings()
+        """Those of the script."""
         self.parties = 1
         self.rows = 0
         """Those of all parties."""

@@ -22,7 +22,7 @@ from typing import Any
 import safetensors.torch
 import torch
 
-from quorate.core.warning_kinds import Expense, Unresolved, WarningText
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.loops.script.hooks import replace_attributes
 
 _HOLDING: ContextVar[HeldSaves | None] = ContextVar("held_saves", default=None)
@@ -103,7 +103,7 @@ class HeldSaves:
         for path in paths:
             self._release(path, keeps=True)
             if event != "os.remove":
-                self._warn(Unresolved(_RELEASED.format(path=path.name)))
+                self._warn(Expense(_RELEASED.format(path=path.name)))
         deleted = _resolve(arguments[0]) if event == "os.remove" and not self._has_warned else None
         if deleted is not None and self._is_earlier(deleted):
             self._has_warned = True

@@ -1,4 +1,4 @@
-"""Warns if all workers compute the same batch in their first step."""
+"""Finds out whether all workers compute the same batch in their first step."""
 
 from __future__ import annotations
 
@@ -11,11 +11,9 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core.torch_internals import get_calling_ddp, tree_leaves
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.checksums import compute_checksum
 from quorate.loops.script.hooks import Hook
 from quorate.loops.script.sharding import get_local
-from quorate.loops.script_warnings import warn_in_script
 
 _SPLIT_BATCHES = "iterate over `quorate.split_batches(loader)`, or give the loader a `DistributedSampler`"
 
@@ -59,18 +57,7 @@ class FirstBatch:
             return 0
         return compute_checksum(gradients)
 
-    def compare(self, parameters: Iterable[Tensor], everyone: Any, remedy: str = _SPLIT_BATCHES) -> None:
-        """Warn if all processes of some `Replicas` had the same batch; all must call this after a `backward()`.
-
-        Args:
-            remedy: What the script should do; "" if equal first batches are expected.
-        """
+    def is_same_on_all(self, parameters: Iterable[Tensor], everyone: Any) -> bool:
+        """Return whether all processes of some `Replicas` had one batch; all must call this after a `backward()`."""
         found = everyone.gather_numbers([self.compute_checksum(parameters)])
-        are_equal = len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found)
-        if are_equal and remedy and everyone.node.rank == 0:
-            warn_in_script(
-                Unresolved(
-                    f"all {len(found)} processes have computed the same first batch, so they duplicate each other's"
-                    f" work; {remedy}"
-                )
-            )
+        return len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from torch import nn
@@ -17,9 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader, Sampler
 
 from quorate.core.torch_internals import LoaderIterator, get_index_sampler, has_loaded_batches, list_inner_schedulers
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.reachable import list_reachable
-from quorate.loops.script_warnings import warn_in_script
 
 INNER_OPTIMIZERS = ("optimizer", "_optimizer", "base_optimizer", "_base_optimizer", "original_optimizer")
 """The attributes in which wrappers keep an optimizer."""
@@ -36,20 +35,13 @@ def _list_instances(base: type) -> list[Any]:
     return list({id(each): each for each in candidates if issubclass(type(each), base)}.values())
 
 
-def _find(base: type, is_wanted: Callable[[Any], bool], remedy: str) -> list[Any]:
-    """Return the wanted objects of a class; one that can't be inspected is left out, with a warning."""
+def _find(base: type, is_wanted: Callable[[Any], bool]) -> list[Any]:
+    """Return the wanted objects of a class; `is_wanted` may read only what any use of such an object reads."""
     found = []
     for each in _list_instances(base):
-        try:
+        with suppress(Exception):  # it is half constructed, or broken in another way, so no loop can be using it
             if is_wanted(each):
                 found.append(each)
-        except Exception as error:  # it may be any subclass, and half constructed
-            warn_in_script(
-                Unresolved(
-                    f"the search for `{base.__name__}` objects leaves out a `{type(each).__name__}`, which has raised"
-                    f" {error!r}; if the loop uses it, {remedy}"
-                )
-            )
     return found
 
 
@@ -60,7 +52,7 @@ def find_wrappers(model: nn.Module) -> list[DistributedDataParallel]:
     def wraps_model(wrapper: DistributedDataParallel) -> bool:
         return hasattr(wrapper, "reducer") and any(id(each) in own for each in wrapper.parameters())
 
-    return _find(DistributedDataParallel, wraps_model, "train the model without this wrapper")
+    return _find(DistributedDataParallel, wraps_model)
 
 
 def is_or_wraps(candidate: Any, optimizer: Optimizer) -> bool:
@@ -87,7 +79,7 @@ def find_schedulers(optimizers: Sequence[Optimizer]) -> list[Any]:
         own = getattr(scheduler, "optimizer", None)
         return next((number for number, each in enumerate(optimizers) if is_or_wraps(own, each)), None)
 
-    found = _find(LRScheduler, lambda each: find_owner(each) is not None, "pass it as `scheduler=`")
+    found = _find(LRScheduler, lambda each: find_owner(each) is not None)
     inner = {id(part) for each in found for part in list_inner_schedulers(each)}
     outer = [each for each in found if id(each) not in inner]
     return sorted(outer, key=lambda each: (isinstance(each, ReduceLROnPlateau), find_owner(each), type(each).__name__))
@@ -95,12 +87,12 @@ def find_schedulers(optimizers: Sequence[Optimizer]) -> list[Any]:
 
 def find_samplers() -> list[Any]:
     """Return all samplers."""
-    return _find(Sampler, lambda each: bool(vars(each)), "pass it as `sampler=`")
+    return _find(Sampler, lambda each: bool(vars(each)))
 
 
 def find_scalers() -> list[GradScaler]:
     """Return the gradient scalers that are enabled."""
-    return _find(GradScaler, lambda each: each.is_enabled(), "pass it as `scaler=`")
+    return _find(GradScaler, lambda each: each.is_enabled())
 
 
 def find_iterators() -> list[Any]:
@@ -115,4 +107,4 @@ def find_loaders(iterators: Sequence[Any] | None = None) -> list[DataLoader[Any]
     samplers = {id(get_index_sampler(each)) for each in iterators}
     if not samplers:
         return []
-    return _find(DataLoader, lambda each: id(get_index_sampler(each)) in samplers, "pass it to `split_work` itself")
+    return _find(DataLoader, lambda each: id(get_index_sampler(each)) in samplers)

@@ -16,9 +16,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import count_writes, sum_magnitudes_of_each
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.sharding import get_local, is_sharded
-from quorate.loops.script_warnings import warn_in_script
 
 _STEPS_BETWEEN_READS = 64  # of a result on a GPU, for which the host must wait
 _STEPS_TO_RECUR = 8  # a bound may not be reached in every step
@@ -58,9 +56,8 @@ class Writes:
         self._writes: dict[str, int] = {}
         self._unread: list[_Comparison] = []
         self._remembered = 0
-        self.may_be_fault = False
-        """Whether a write only gets a warning, since a server recovers a worker whose memory has failed."""
-        self._has_warned = False
+        self.count_unchecked: Callable[[], int] = lambda: 0
+        """Returns the last steps that a server has yet to check. It recovers a worker whose memory has failed."""
         self._counted: set[str] = set()  # the parameters to which PyTorch has counted a write before the last step
         self._recurring: set[str] = set()
         self._moving: dict[str, int] = {}  # the last repeats in a row that have changed each of these
@@ -125,6 +122,11 @@ class Writes:
         self._writes = {}
         self._sizes = {}
 
+    def note_recovery(self) -> None:
+        """Take the single changes so far for faults, since the worker has got its server's model again."""
+        self._single = {}
+        self._unread = []
+
     def compare(self, extrapolates: bool = False, is_last: bool = False) -> None:
         """Note the changes since `remember`, and raise a `QuorateError` if one will not stay as it is."""
         trained = self._get_trained()
@@ -184,7 +186,7 @@ class Writes:
                     self._refuse_decay(name)
 
     def _refuse_decay(self, name: str) -> None:
-        self._refuse(
+        raise QuorateError(
             f"the script moves `{name}` outside the optimizer in every step, as a weight decay does. A stream lets only"
             " a part of that reach the average",
             'use the optimizer\'s `weight_decay`, or the program "synchronous_sgd"',
@@ -219,12 +221,12 @@ class Writes:
 
     def _note_change(self, name: str, step: int, extrapolates: bool) -> None:
         if extrapolates:
-            self._refuse(
+            raise QuorateError(
                 f"`{name}` was changed outside the optimizer after step {step}, which the outer optimizer would take"
                 " for progress and extrapolate",
                 'use "auto" or "local_sgd"; in a process group, `load_state_dict` continues from other weights',
             )
-        elif step - self._single.get(name, step) in range(1, _STEPS_TO_RECUR + 1):
+        if step - self._single.get(name, step) in range(1, _STEPS_TO_RECUR + 1):
             self._recurring.add(name)
         elif self._stretch != 1:
             self._single.setdefault(name, step)
@@ -232,17 +234,9 @@ class Writes:
     def _require_recurrence(self) -> None:
         self._single = {name: step for name, step in self._single.items() if name not in self._recurring}
         for name, step in list(self._single.items()):
-            if self._steps >= step + _STEPS_TO_RECUR:
-                del self._single[name]
-                self._refuse(
+            if self._steps >= step + _STEPS_TO_RECUR + self.count_unchecked():
+                raise QuorateError(
                     f"`{name}` was changed once outside the optimizer, after step {step}. A stream takes that for"
                     " progress, and lets only a part of it reach the average",
                     'in a process group, call `loop.synchronize()` just before the change; or use "synchronous_sgd"',
                 )
-
-    def _refuse(self, problem: str, remedy: str) -> None:
-        if not self.may_be_fault:
-            raise QuorateError(problem, remedy)
-        if not self._has_warned:
-            self._has_warned = True
-            warn_in_script(Unresolved(f"{problem}; {remedy}"))

@@ -25,7 +25,7 @@ _NOTHING = 1e-6  # of the usual sum of weights; rounding leaves less of batches 
 _NOISE = (
     "each batch counts by its party's rows alone, and not by the denominator of its loss, since a party uses Opacus,"
     " and its denominator has no noise. With class weights or padding, the gradient is then not that of the parties'"
-    ' joined batch; use `reduction="none"`, and take the mean over the rows'
+    " joined batch"
 )
 
 

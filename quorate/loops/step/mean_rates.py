@@ -7,11 +7,10 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.parties.party import Party
-from quorate.loops.step.shared_rates import are_equal, describe_difference, follow_rates, read_rates
+from quorate.loops.step.shared_rates import describe_difference, follow_rates, read_rates
 
-_FAR = 0.25  # the relative difference of two rates from which on a script is told, if it lasts
+_FAR = 0.25  # of the highest rate so far; a script stops if its own rate stays further from the mean
 _FAR_STEPS = 32
 
 
@@ -34,6 +33,7 @@ class MeanRates:
         self._party = party
         self._optimizer = optimizer
         self._far_steps = 0
+        self._highest: dict[int, float] = {}  # by parameter group
         self._own: Sequence[float] = ()
         self._common: Sequence[float] = ()
 
@@ -56,17 +56,24 @@ class MeanRates:
                 if _read_momentum(group):
                     _write_momentum(group, momentum)
             return
-        is_far = not are_equal(self._own, self._common, _FAR) and not self._party.is_behind()
-        self._far_steps = self._far_steps + 1 if is_far else 0
+        self._far_steps = self._far_steps + 1 if self._is_far() and not self._party.is_behind() else 0
         if self._far_steps == _FAR_STEPS:
             its, common = describe_difference(self._own, self._common)
-            self._party.warn(
-                Unresolved(
-                    f"this party trains at the mean of all parties' learning rates, {common}, though its script has set"
-                    f" {its}. If that rate depends on the length of its loader, use `len(quorate.split_work(loader))`"
-                    " within the `with`; if it depends on a metric, use the result of `quorate.pool_metrics`"
-                )
+            self._party.findings.require_accepted(
+                "different rates",
+                f"this party would train at the mean of all parties' learning rates, {common}, though its script has"
+                f" set {its}",
+                "if that rate depends on the length of its loader, use `len(quorate.split_work(loader))` within the"
+                " `with`; if it depends on a metric, use the result of `quorate.pool_metrics`",
             )
+
+    def _is_far(self) -> bool:
+        """Return whether a rate is far from the mean. Where a schedule ends at 0, a few steps make a large ratio."""
+        is_far = False
+        for number, (own, common) in enumerate(zip(self._own, self._common, strict=True)):
+            self._highest[number] = max(self._highest.get(number, 0.0), own, common)
+            is_far |= abs(own - common) > _FAR * self._highest[number]
+        return is_far
 
     def get(self) -> Sequence[float]:
         """Return the rates of the update; a script may set its own after it has read the gradients."""

@@ -28,7 +28,6 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.losses.steps import StepLoss
 from quorate.loops.losses.watch import LossWatch
 from quorate.loops.parties.batch_norm import CommonBatchNorm
@@ -163,12 +162,13 @@ class SharedGradients:
         self.gradients.drop_dense_copies()
 
     def _tell_of_obstacle(self) -> None:
-        """Say if batches can't count by their denominators; warn once these are seen to matter."""
+        """Say if batches can't count by their denominators; stop once these are seen to matter."""
         obstacle = self._weights.obstacle
         if not obstacle or self._watch is None:
             return
         if self._watch.has_varied:
-            self._party.warn(Unresolved(obstacle))
+            remedy = 'use `reduction="none"`, and take the mean over the rows'
+            self._party.findings.require_accepted("own denominators", obstacle, remedy)
         elif not self._has_noted_obstacle and not self._number:
             self._party.log(obstacle)
         self._has_noted_obstacle = True

@@ -215,5 +215,7 @@ class Step:
         self.end_open_step()
         own_seconds = 0.0 if self.on_finish is None else self.transport.processes.read_own_seconds()
         self.transport.finish()
+        if text := script.findings.describe_deferred():
+            self.transport.processes.log(text)
         if self.on_finish is not None:
             self.on_finish(own_seconds)

@@ -13,7 +13,6 @@ from torch.utils.data import DataLoader
 
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.findings import Finding, Findings
 from quorate.loops.parties.same_model import tell_of_outside_parameters
 from quorate.loops.script import distributed_checkpoints, search
@@ -89,7 +88,11 @@ class WatchedScript:
         self.between_passes = BetweenPasses()
         self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
         self.writes = [Writes(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
-        self.uses = OwnModelUses(self.has_own_model, lambda text: self._transport.processes.warn(text))
+        self.uses = OwnModelUses(
+            self.has_own_model,
+            lambda text: self._transport.processes.warn(text),
+            lambda text: self._transport.processes.log(text),
+        )
         self.uses.measure_weights = lambda: [each.measure() for each in self.writes]
         self.clock = Clock()
         self.division = Division()
@@ -149,8 +152,12 @@ class WatchedScript:
     def watch(self, transport: Transport, gradients: Gradients, stack: ExitStack) -> None:
         """Start a transport, and register the hooks on the model; closing `stack` removes them."""
         self._transport = transport
-        for each in self.writes:
-            each.may_be_fault = transport.has_server
+        transport.party.findings = self.findings
+        if transport.steps_locally:
+            self._require_suitable_optimizers()
+        if transport.has_server:
+            for each in self.writes:
+                each.count_unchecked = lambda: 2 * transport.common.count_lag()  # until it is sent, and answered
         self.loads.watch(self.model, stack)
         self.first_batch = FirstBatch(self.model, lambda wrapper: None)
         stack.callback(self.first_batch.close)
@@ -162,7 +169,6 @@ class WatchedScript:
         stack.enter_context(hide_from_copies(self.model.modules(), self.uses.note_copy))
         if transport.steps_locally:
             self.uses.watch(self.model, self.optimizers, stack)
-            self._warn_of_optimizers()
         stack.callback(self.between_passes.close)
 
     def _keep_clock(self, stack: ExitStack) -> None:
@@ -235,23 +241,23 @@ class WatchedScript:
             " `quorate.split_work(loader)` within the `with`"
         )
 
-    def _warn_of_optimizers(self) -> None:
+    def _require_suitable_optimizers(self) -> None:
+        """Refuse optimizers whose local steps may give a worse model."""
         for optimizer, behaviour in zip(self.optimizers, self.behaviours, strict=True):
+            name = type(optimizer).__name__
             if behaviour.rounds_randomly and self._transport.extrapolates:
-                self._transport.processes.warn(
-                    Unresolved(
-                        f"the optimizer `{type(optimizer).__name__}` rounds stochastically, and outer momentum"
-                        ' magnifies that noise, so the model may be worse than one machine\'s; use "auto" or'
-                        ' "local_sgd"'
-                    )
+                self.findings.require_accepted(
+                    "stochastic rounding",
+                    f"the optimizer `{name}` rounds stochastically, and outer momentum magnifies that noise, so the"
+                    " model may be worse than one machine's",
+                    'use "auto" or "local_sgd"',
                 )
             if behaviour.failure:
-                self._transport.processes.warn(
-                    Unresolved(
-                        f"a trial of the optimizer `{type(optimizer).__name__}` has failed ({behaviour.failure}), so"
-                        " it is assumed to continue from averaged weights; if it keeps a copy of the weights, such as"
-                        ' master weights, use "synchronous_sgd" in a process group'
-                    )
+                self.findings.require_accepted(
+                    "untested optimizer",
+                    f"a trial of the optimizer `{name}` has failed ({behaviour.failure}), so it is unknown whether it"
+                    " continues from averaged weights",
+                    'if it keeps a copy of the weights, such as master weights, use "synchronous_sgd"',
                 )
 
     def _get_trained(self, optimizer: int) -> Mapping[str, Tensor]:
@@ -278,6 +284,7 @@ class WatchedScript:
     def require_possible_step(self) -> None:
         """Raise if the other workers would never get the step that begins."""
         self.between_passes.close()
+        self.findings.raise_deferred()
         # A CUDA graph replays kernels, but no Python hooks.
         if self._device.type == "cuda" and torch.cuda.is_current_stream_capturing():
             raise QuorateError(

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 from quorate.core.errors import QuorateError
 from quorate.core.torchrun import count_local_ranks
-from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.loops.script.clock import Place
+from quorate.loops.script.module_calls import NextCall
 from quorate.loops.step.transport import InStep, Transport
 from quorate.loops.step.watched import WatchedScript
 from quorate.loops.work.divider import Divider
@@ -25,6 +25,11 @@ from quorate.loops.work.weights import Weight
 from quorate.training.outlook import EPOCH_TIME, LOOP_TIME, REMAINING_TIME
 
 _MOST_CREDIT = 4  # times that of one step
+_WITHOUT_STEPS = (
+    "a pass of `quorate.split_work` has called a model, but made no step. It has given each worker a different sample"
+    " of its items, so a validation has not measured them all",
+    "iterate over the loader itself, or call `model.eval()` before that pass",
+)
 
 Iterations = Generator[tuple[int, Any], None, int]
 """Yields items, each after its position, and returns the next position."""
@@ -58,6 +63,10 @@ class Passes:
         self.divider = divider
         self._clock = script.clock
         self._writes = script.writes
+        self._findings = script.findings
+        self._late_call = NextCall()  # of a module, in a pass whose first step is overdue
+        self.on_stride: Callable[[Stride, int, PassItems], None] = lambda stride, position, items: None
+        """Called after each step and its repeats, with the next position."""
         self._transport = transport
         self._length = length
         self._weight = weight
@@ -72,7 +81,6 @@ class Passes:
         self._has_kept_up = False
         self.is_regular = True
         """Whether all strides of the last pass were the usual one, so that no process can have made more steps."""
-        self._warned: set[str] = set()
         self._clock.on_step = self._statistics.end_step
         self.place = place
         self.report = TimeReport(self._clock, transport.processes, transport.party.own is not None)
@@ -95,6 +103,7 @@ class Passes:
         made_before = clock.made
         position = 0
         self.is_regular = True
+        self._late_call.has_come = False
         clock.is_running = True
         self.divider.begin_pass(items, start or 0)
         try:
@@ -126,10 +135,12 @@ class Passes:
                     position = yield from self._repeat(position, unit, items, number)
                 clock.skip(0, _MOST_CREDIT * unit.steps * clock.gain)
                 self._forecast(unit, position, items)
+                self.on_stride(unit, position, items)
                 self._stride = stride
         finally:
             if clock.passes == number:
                 clock.is_running = False
+                self._late_call.cancel()
                 self.divider.end_pass()
                 self._weight.value = 1
                 self._statistics.end_step()
@@ -163,11 +174,14 @@ class Passes:
                 break
             if position == first:
                 self._begin_stride()
+            if not first and position == (self._stride.items if self._stride else 1):
+                self._late_call.wait()
             yield taken, item
             del item
             self._require_latest(number)
             divider.end_iteration(taken)
             position = taken + 1
+        self._late_call.cancel()
         return position
 
     def _begin_stride(self) -> None:
@@ -291,20 +305,13 @@ class Passes:
         else:
             self.report.forecast(items.length * stride.steps // stride.items, EPOCH_TIME)
 
-    def warn(self, text: WarningText) -> None:
-        """Warn once."""
-        if text not in self._warned:
-            self._warned.add(text)
-            self._transport.processes.warn(text)
-
     def _end_without_step(self, has_begun: bool, position: int, length: int | None, steps: int) -> None:
         """End a pass that has made a number of steps; `has_begun`: within a stride."""
         if has_begun:  # no step stands for the skipped ones yet
             self._weight.pending += (self._weight.value - 1) * (self._usual.steps if self._usual else 1)
         if position > (self._stride.items if self._stride else 1) and not steps:
-            self.warn(
-                Unresolved("a pass of `quorate.split_work` has made no step; a validation needs its loader as it is")
-            )
+            if self._late_call.has_come:  # unlike a resumed script that only passes over the batches that it has had
+                self._findings.defer("pass without steps", *_WITHOUT_STEPS)
         elif length is not None and position < length:
             raise QuorateError(
                 f"the iterator has run out after the work of {position} of its {length} items. The workers need more"

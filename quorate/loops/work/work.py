@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from contextvars import ContextVar
 from functools import partial
+from math import ceil
 from os.path import basename
 from typing import Any
 
@@ -15,7 +16,6 @@ from torch.utils.data import DataLoader
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.core.torch_internals import get_parameter_table, list_inner_schedulers
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.epoch_count import count_epochs
 from quorate.loops.script.same_data import is_split
 from quorate.loops.script.schedulers import Schedulers, ends_after
@@ -29,7 +29,7 @@ from quorate.loops.work.items import Counts, Items, PassItems, is_sequence
 from quorate.loops.work.loaders import has_indices, keeps_position
 from quorate.loops.work.own_data import OwnPasses
 from quorate.loops.work.own_schedules import Stretched, follow_own_loaders, has_length
-from quorate.loops.work.passes import Passes
+from quorate.loops.work.passes import Passes, Stride
 from quorate.loops.work.pauses import Pauses
 from quorate.loops.work.prepared_schedules import follow_processes
 from quorate.loops.work.progress import Progress
@@ -102,24 +102,23 @@ _OWN_BATCHES = (
 )
 
 
-def _describe_wrong_length(scheduler: Any, workers: int) -> str:
-    """Return a warning if a schedule that has run is too long or too short by the number of processes."""
-    calls = getattr(scheduler, "last_epoch", 0)
+def _explain_wrong_length(scheduler: Any, calls: int, workers: int) -> tuple[str, str] | None:
+    """Return a problem and its remedy if a schedule differs from a run's calls by the number of processes."""
     if ends_after(scheduler, calls):  # a cosine would end again after three times as many
-        return ""
+        return None
     if ends_after(scheduler, calls * workers):
         return (
-            f"the learning rate's schedule has had only {calls} of its {calls * workers} calls. If its length is"
-            " multiplied by the number of processes, as in `* accelerator.num_processes`, leave that out, or pass the"
-            " scheduler to `accelerator.prepare`"
+            f"the run makes only {calls} of the {calls * workers} calls of the learning rate's schedule",
+            "if its length is multiplied by the number of processes, as in `* accelerator.num_processes`, leave that"
+            " out, or pass the scheduler to `accelerator.prepare`",
         )
     if ends_after(scheduler, calls // workers):
         return (
-            f"the learning rate's schedule has ended after {calls // workers} of {calls} calls. Accelerate calls a"
-            " prepared scheduler once for each process, so multiply its length by `accelerator.num_processes`; or"
-            " don't divide it by that number"
+            f"the learning rate's schedule ends after {calls // workers} of the run's {calls} calls",
+            "Accelerate calls a prepared scheduler once for each process, so multiply its length by"
+            " `accelerator.num_processes`; or don't divide it by that number",
         )
-    return ""
+    return None
 
 
 class Work:
@@ -148,6 +147,7 @@ class Work:
         self._knows_torchrun = knows_torchrun
         self._stack = ExitStack()
         self._has_compared = False
+        self._has_checked_lengths = False
         self._has_one_order = False  # by the loader's own generators
         self.compared = 1
         """The processes that have compared their data."""
@@ -227,6 +227,7 @@ class Work:
                 arguments = (place, schedulers, self.length, self.weight, divider)
                 self.passes = Passes(self.script, self._step.transport, *arguments)
                 self.passes.report.came_too_late = self._step.transport.is_over
+                self.passes.on_stride = self._require_right_lengths
                 self._step.on_finish = self._finish
         return self.passes
 
@@ -326,10 +327,41 @@ class Work:
         workers = self.processes.workers
         assert self.passes is not None
         self.passes.report.finish(own_seconds, workers, self._is_cut_off(), self.script.division.gives_one_machine_step)
-        if self._knows_torchrun and not self._stretched and workers > 1 and self.passes.calls.follows_scheduler:
-            for scheduler in self.passes.calls.schedulers:
-                if problem := _describe_wrong_length(scheduler, workers):
-                    self.passes.warn(Unresolved(problem))
+        for problem, remedy in self._find_wrong_lengths(strides_left=0):  # of a run whose length was not known
+            self.processes.log(f"{problem}; {remedy}")
+
+    def _find_wrong_lengths(self, strides_left: int) -> Iterator[tuple[str, str]]:
+        """Yield the problem and the remedy of each schedule that seems to be built for DDP."""
+        assert self.passes is not None
+        calls = self.passes.calls
+        workers = self.processes.workers
+        may_be_wrong = self._knows_torchrun and not self._stretched and workers > 1 and calls.follows_scheduler
+        if not may_be_wrong or self.script.findings.is_accepted("schedule length"):
+            return
+        for each in calls.schedulers:
+            total = getattr(each, "last_epoch", 0) + strides_left * calls.count_regular(each)
+            if found := _explain_wrong_length(each, total, workers):
+                yield found
+
+    def _require_right_lengths(self, stride: Stride, position: int, items: PassItems) -> None:
+        """Compare the schedules with the run's length once, as soon as their calls in each step are known."""
+        assert self.passes is not None
+        if self._has_checked_lengths or not (self._knows_torchrun and self.passes.calls.follows_scheduler):
+            return
+        self._has_checked_lengths = True
+        if self.length is not None:
+            strides_left = (self.length - self.script.clock.time) // stride.steps
+        elif items.length is not None and (epochs := count_epochs() or int(items.are_counts)):
+            strides_left = ceil((items.length - position) / stride.items)
+            strides_left += (epochs - self._begun) * ceil(items.length / stride.items)
+        else:
+            return
+        if strides_left <= 0:
+            return
+        for problem, remedy in self._find_wrong_lengths(strides_left):
+            if self.length is None:
+                remedy += ". If the run has another length, give that as `steps`"
+            self.script.findings.require_accepted("schedule length", problem, remedy)
 
     def _is_cut_off(self) -> bool:
         """Return whether the loop has ended before its run, as after a time limit."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateError
 from tests import emulated_gpu
 from tests.programs import fine_tuning
 from tests.programs.fine_tuning import fine_tune
@@ -45,7 +45,7 @@ def test_two_workers_with_kahan_summation_are_no_worse_than_one_machine(world):
     assert run(world, 2, rounding="kahan", **STREAM) < fine_tune(rounding="kahan")
 
 
-def test_outer_momentum_warns_of_stochastic_rounding(world, monkeypatch):
+def test_outer_momentum_refuses_stochastic_rounding(world, monkeypatch):
     monkeypatch.setattr(fine_tuning, "STEPS", 4)
-    with pytest.warns(QuorateWarning, match="rounds stochastically"):
+    with pytest.raises(QuorateError, match="rounds stochastically"):
         run(world, 2, program="diloco", period=2)

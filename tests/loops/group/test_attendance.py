@@ -95,7 +95,7 @@ def test_an_average_after_a_process_has_left_shows_the_common_model():
         with worker.open() as loop:
             worker.step(1 + worker.rank)
             if worker.rank:
-                with pytest.warns(QuorateWarning, match="shows only the last common model"), loop.averaged():
+                with pytest.warns(QuorateWarning, match="lacks the others' steps"), loop.averaged():
                     assert worker.x == 3.5
                 with pytest.warns(QuorateWarning, match="has no effect"):
                     loop.average_copy(Point())

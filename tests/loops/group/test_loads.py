@@ -93,19 +93,20 @@ def test_a_load_that_local_steps_have_followed_is_averaged_like_progress():
     assert run_workers(script) == [(12 + 6) / 2] * 2
 
 
-def test_different_loads_before_the_first_step_become_those_of_rank_0():
-    def script(worker):
+def test_different_loads_before_the_first_step_stop_or_become_those_of_rank_0():
+    def script(accept, worker):
         worker.model.y.requires_grad_(False)
         worker.model.register_buffer("running_mean", torch.zeros(1))
-        with worker.open():
+        with worker.open(accept=accept):
             worker.load(x=10.0 + worker.rank, running_mean=30.0)
             if worker.rank == 0:
                 worker.load(y=20.0)
             worker.step()
             return worker.x, worker.y, worker.model.running_mean.item()
 
-    with pytest.warns(QuorateWarning, match="loaded different weights before step 1,"):
-        assert run_workers(script) == [(12, 20, 30)] * 2
+    with pytest.raises(QuorateError, match="loaded different weights before step 1,"):
+        run_workers(partial(script, []))
+    assert run_workers(partial(script, ["different weights"])) == [(12, 20, 30)] * 2
 
 
 def test_loaded_statistics_become_equal_in_the_first_step():

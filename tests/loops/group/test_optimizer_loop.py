@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.training.optimizer_trial import Behaviour
 from tests.loops.group.ranks import average_every, make_program, run_workers
 
@@ -41,7 +43,7 @@ def test_a_random_optimizer_makes_equal_steps_and_the_script_keeps_its_own_numbe
     assert first == second
 
 
-def test_replicas_that_come_apart_continue_from_rank_0_with_equal_random_numbers():
+def test_replicas_that_come_apart_continue_from_rank_0_with_equal_random_numbers(capsys):
     def script(worker):
         torch.default_generator.manual_seed(worker.rank)
         worker.optimizer.first = 8
@@ -49,9 +51,8 @@ def test_replicas_that_come_apart_continue_from_rank_0_with_equal_random_numbers
             worker.step(10)  # the ninth compares the replicas
             return worker.x, worker.optimizer.state[worker.model.x]["first_noise"].item()
 
-    with pytest.warns(QuorateWarning, match="equal gradients have given the workers different weights") as caught:
-        first, second = run_workers(script, optimizer=Noisy)
-    assert len(caught) == 1
+    first, second = run_workers(script, optimizer=Noisy)
+    assert capsys.readouterr().err.count("equal gradients have given the workers different weights") == 1
     assert first == second
     assert first[1] == torch.rand((), generator=torch.Generator().manual_seed(0)).item()
 
@@ -153,15 +154,18 @@ def test_an_error_in_an_update_gives_the_script_its_generator_back():
     assert run_workers(script, optimizer=Noisy) == [0, 1]
 
 
-def test_replicas_that_have_differed_in_any_entry_are_compared_again_at_once():
+@pytest.mark.parametrize(
+    ("shift", "accept", "stops"), [(1, [], True), (1, ["different updates"], False), (2**-20, [], False)]
+)
+def test_replicas_that_differ_again_stop_unless_that_is_rounding(shift, accept, stops):
     def script(worker):
-        with worker.open():
+        with worker.open(accept=accept):
             worker.step()
             worker.training.rates.is_due = lambda *_: True
             for _ in range(2):
-                worker.model.y.data += worker.rank
+                worker.model.y.data += shift * worker.rank
                 worker.step()
             return worker.y
 
-    with pytest.warns(QuorateWarning, match="different weights"):
+    with pytest.raises(QuorateError, match="keep giving the workers different weights") if stops else nullcontext():
         assert run_workers(script) == [6, 6]

@@ -270,14 +270,14 @@ def test_checkpoints_of_own_models_are_reported_unless_all_ranks_save_them():
         run_workers(partial(script, 1))
 
 
-def test_rates_that_no_round_has_compared_are_compared_at_the_end():
+def test_rates_that_no_round_has_compared_are_compared_at_the_end(capsys):
     def script(worker):
         with worker.open(make_program(resumable_in_loop=False)):
             worker.step()
             worker.optimizer.param_groups[0]["lr"] += worker.rank
 
-    with pytest.warns(QuorateWarning, match="rank 1 has the learning rate 2"):
-        run_workers(script)
+    run_workers(script)
+    assert "rank 1 has the learning rate 2" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("data", "notes"), [([[7], [7]], 1), ([[7], [8]], 0), ([[], []], 0), ([[7]], 0)])
@@ -565,14 +565,36 @@ def test_an_average_is_refused_after_a_worker_has_joined():
         run_workers(script)
 
 
-def test_equal_first_batches_are_reported():
-    def script(worker):
-        with worker.open():
+@pytest.mark.parametrize("has_clock", [False, True])
+def test_equal_first_batches_stop_a_run_whose_clock_would_count_them(has_clock):
+    def script(accept, worker):
+        with worker.open(accept=accept):
+            worker.script.clock.is_used = has_clock
             worker.model(1).backward()
             worker.optimizer.step()
 
-    with pytest.warns(QuorateWarning, match="same first batch"):
-        run_workers(script)
+    expect = partial(pytest.raises, QuorateError) if has_clock else partial(pytest.warns, QuorateWarning)
+    with expect(match="same first batch"):
+        run_workers(partial(script, []))
+    run_workers(partial(script, ["same batches"]))
+
+
+@pytest.mark.parametrize(("later_steps", "accept"), [(1, []), (1, ["own model"]), (0, [])])
+def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(capsys, later_steps, accept):
+    def script(worker):
+        with worker.open(average_every(4), accept=accept) as loop:
+            worker.step()
+            with loop.common():
+                pass
+            worker.step(later_steps)
+        return worker.x
+
+    if later_steps and not accept:
+        with pytest.raises(QuorateError, match="had no common model"):
+            run_workers(script)
+        return
+    assert run_workers(script) == [2 * (1 + later_steps)] * 2
+    assert ("had no common model" in capsys.readouterr().err) == (not accept)
 
 
 def test_the_common_model_covers_all_optimizers_and_their_states_outlast_the_loop():
@@ -630,3 +652,15 @@ def test_a_saved_state_is_dropped_with_a_warning_if_its_model_is_not_loaded():
 
     with pytest.warns(QuorateWarning, match="not those that it was saved with"):
         run_workers(script, 1)
+
+
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_large_buffer_that_begins_to_change_through_data_stops_all_ranks(writer):
+    def script(worker):
+        worker.model.register_buffer("table", torch.ones(70_000))
+        with pytest.raises(QuorateError, match="`table` has begun to change"), worker.open():  # noqa: PT012
+            worker.step(4)
+            worker.model.table.data += worker.rank == writer
+            worker.step(32)
+
+    run_workers(script)

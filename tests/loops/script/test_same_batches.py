@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import warnings
 from types import SimpleNamespace
 
 import pytest
@@ -15,15 +14,15 @@ def compare(batches, rank, gather):
     first = FirstBatch(model, lambda _: None)
     for each in batches:
         model((torch.zeros(1), torch.tensor([each])))
-    first.compare([], SimpleNamespace(gather_numbers=gather, node=SimpleNamespace(rank=rank)))
+    return first.is_same_on_all([], SimpleNamespace(gather_numbers=gather, node=SimpleNamespace(rank=rank)))
 
 
 @pytest.mark.parametrize(
-    ("batches", "warning_ranks"),
-    [([[1], [1]], [0]), ([[1, 2], [1, 2], [1, 3]], []), ([[1]], []), ([[], []], [])],
+    ("batches", "are_same"),
+    [([[1], [1]], True), ([[1, 2], [1, 2], [1, 3]], False), ([[1]], False), ([[], []], False)],
     ids=["equal", "one differs", "alone", "unknown"],
 )
-def test_rank_0_warns_if_all_of_several_processes_have_the_same_inputs(batches, warning_ranks):
+def test_all_of_several_processes_learn_that_they_have_the_same_inputs(batches, are_same):
     gathered = []
 
     def collect(numbers):
@@ -33,6 +32,4 @@ def test_rank_0_warns_if_all_of_several_processes_have_the_same_inputs(batches, 
     for rank, own in enumerate(batches):
         compare(own, rank, collect)
     for rank, own in enumerate(batches):
-        with warnings.catch_warnings(record=True, action="always") as caught:
-            compare(own, rank, lambda _: gathered)
-        assert any("same first batch" in str(each.message) for each in caught) == (rank in warning_ranks)
+        assert compare(own, rank, lambda _: gathered) == are_same

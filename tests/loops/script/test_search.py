@@ -7,13 +7,13 @@ import torch
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.loops.script import search
 from quorate.loops.script.script_objects import ScriptObjects
 
 
 @pytest.mark.integration
-def test_an_object_that_cant_be_inspected_is_named_and_hides_no_other():
+def test_an_object_that_cant_be_inspected_hides_no_other():
     class Broken(lr_scheduler.LRScheduler):
         fails = True
 
@@ -24,8 +24,7 @@ def test_an_object_that_cant_be_inspected_is_named_and_hides_no_other():
     optimizer, other = (torch.optim.SGD([torch.zeros(1)], 1.0) for _ in range(2))
     chained = lr_scheduler.ChainedScheduler([lr_scheduler.LinearLR(optimizer)])
     kept = [Broken.__new__(Broken), lr_scheduler.LinearLR(other)]
-    with pytest.warns(QuorateWarning, match="leaves out a `Broken`.*pass it as `scheduler=`"):
-        assert search.find_schedulers([optimizer]) == [chained]
+    assert search.find_schedulers([optimizer]) == [chained]
     kept[0].fails = False
 
 

@@ -157,3 +157,15 @@ def test_a_write_is_reported_unless_it_is_undone_before_the_next_step(
     with pytest.raises(QuorateError, match="`second`") if extrapolates and not is_undone else nullcontext():
         writes.compare(extrapolates, is_last=True)
     assert writes.written == (set() if is_undone else {"second"})
+
+
+@pytest.mark.parametrize("is_recovered", [False, True])
+def test_a_single_change_waits_for_the_server_that_may_take_it_for_a_fault(weights, writes, is_recovered):
+    writes.count_unchecked = lambda: 10
+    take_steps(writes, 3, stretch=2)
+    weights["second"].data.add_(1)
+    take_steps(writes, 18, stretch=2)
+    if is_recovered:
+        writes.note_recovery()
+    with nullcontext() if is_recovered else pytest.raises(QuorateError, match="changed once"):
+        take_steps(writes, 1, stretch=2)

@@ -1,7 +1,8 @@
 from __future__ import annotations
 
 import copy
-from contextlib import ExitStack, contextmanager
+import re
+from contextlib import ExitStack, contextmanager, nullcontext
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from torch.utils.data import ChainDataset, DataLoader, DistributedSampler
 
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
+from quorate.loops.findings import Findings
 from quorate.loops.script import search
 from quorate.loops.step import watched
 from quorate.loops.step.watched import WatchedScript
@@ -96,9 +98,14 @@ def test_the_clock_resumes_with_the_first_optimizer(saves_within, loads_within):
         (Behaviour(failure="KeyError"), {"steps_locally": False}, []),
     ],
 )
-def test_an_optimizer_gets_a_warning_only_where_its_behaviour_matters(behaviour, settings, expected):
-    with watch(make_script(Behaviour(), behaviour), **settings) as transport:
-        assert all(part in text for part, text in zip(expected, transport.warnings, strict=True))
+def test_an_optimizer_is_refused_only_where_its_behaviour_matters(behaviour, settings, expected):
+    refusal = pytest.raises(QuorateError, match=re.escape(expected[0])) if expected else nullcontext()
+    with refusal, watch(make_script(Behaviour(), behaviour), **settings):
+        pass
+    script = make_script(Behaviour(), behaviour)
+    script.findings = Findings(["stochastic rounding", "untested optimizer"])
+    with watch(script, **settings) as transport:
+        assert not transport.warnings
 
 
 def test_a_copy_counts_as_a_save_and_neither_model_keeps_hooks():

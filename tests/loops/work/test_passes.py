@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from itertools import islice
 
 import pytest
+import torch
 from torch.optim.lr_scheduler import StepLR
 
 from quorate.core.errors import QuorateError
@@ -186,13 +187,17 @@ def test_the_forecast_is_for_the_end_that_is_known(length, data, ending):
 
 
 @pytest.mark.parametrize(("trained", "most"), [(0, 1), (6, 3)])
-def test_a_pass_without_steps_is_named_if_it_is_longer_than_an_accumulation(trained, most):
+def test_a_pass_without_steps_is_refused_if_it_calls_a_model_for_longer_than_an_accumulation(trained, most):
     script = Script()
+    findings = script.script.findings
     script.run(trained, batches=3)
-    script.run(most, steps=0)
-    assert script.link.warnings == []
-    script.run(most + 1, steps=0)
-    assert "has made no step" in script.link.warnings[0]
+    script.run(most + 5, steps=0)  # as a resumed script does that leaves out the batches that it has had
+    for count in (most, most + 1):
+        findings.raise_deferred()
+        for _ in script.iterate(count, steps=0):
+            script.model(torch.ones(1))
+    with pytest.raises(QuorateError, match="made no step"):
+        findings.raise_deferred()
 
 
 def test_an_iterator_that_runs_out_still_gives_all_iterations():

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from quorate.core.errors import QuorateError
+from quorate.loops.findings import Findings
 from quorate.loops.script.clock import Place
 from quorate.loops.script.facts import ScriptFacts
 from quorate.loops.work.items import Items
@@ -424,25 +425,45 @@ def test_a_pass_tells_the_loop_how_it_has_ended():
     assert worker.ends == [False, True, "left"]
 
 
-@pytest.mark.slow
+SCHEDULED_LOOPS = {
+    "counts": "for _ in split_work(range(200)):\n    step()",
+    "epochs": "for _ in range(4):\n    for _ in split_work([0] * 50):\n        step()",
+    "unknown": "for _ in 'four':\n    for _ in split_work([0] * 50):\n        step()",
+}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("loop", "steps"), [("counts", None), ("epochs", None), ("unknown", 200), ("unknown", None)])
 @pytest.mark.parametrize(
-    ("length", "knows_torchrun", "warns"), [(160, True, True), (160, False, False), (40, True, False), (10, True, True)]
+    ("length", "knows_torchrun", "accept", "is_wrong"),
+    [
+        (800, True, (), True),
+        (800, False, (), False),
+        (800, True, ["schedule length"], False),
+        (200, True, (), False),
+        (50, True, (), True),
+    ],
 )
 @pytest.mark.parametrize(
     "make", [CosineAnnealingLR, lambda each, length: LambdaLR(each, lambda n: max(0, 1 - n / length))]
 )
-def test_a_schedule_that_is_longer_or_shorter_by_the_number_of_processes_is_warned_of(
-    make, length, knows_torchrun, warns
+def test_a_schedule_that_is_longer_or_shorter_by_the_number_of_processes_stops_the_first_steps(
+    make, length, knows_torchrun, accept, is_wrong, loop, steps
 ):
     worker = Worker()
+    worker.script.findings = Findings(accept)
     scheduler = make(worker.optimizer, length)
-    with worker.open([scheduler], knows_torchrun=knows_torchrun):
-        for _ in quorate.split_work(range(40)):
-            worker.optimizer.step()
-            scheduler.step()
+    names = {"split_work": quorate.split_work, "step": lambda: (worker.optimizer.step(), scheduler.step())}
+    stops = is_wrong and (loop != "unknown" or steps is not None)
+    refusal = pytest.raises(QuorateError, match=f" {min(200, length)} of ") if stops else nullcontext()
+    with refusal, worker.open([scheduler], steps, knows_torchrun):
+        run_script(SCHEDULED_LOOPS[loop], names)
+    if stops:
+        assert worker.clock.made <= 3
+        return
     before = scheduler.state_dict()
     worker.on_finish(worker.link.own_seconds)
-    assert [f" {min(40, length)} of " in each for each in worker.link.warnings] == [True] * warns
+    assert sum("learning rate's schedule" in each for each in worker.link.lines) == is_wrong
     assert scheduler.state_dict() == before
 
 

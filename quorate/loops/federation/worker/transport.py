@@ -246,6 +246,8 @@ class ServerTransport:
 
     def _follow_news(self, before: State | None, has_reloaded: bool) -> None:
         if has_reloaded:
+            for each in self._script.writes:
+                each.note_recovery()
             self._rates.fresh.begin(self.processes.step, None)
         self._notices.follow(before, has_reloaded)
 

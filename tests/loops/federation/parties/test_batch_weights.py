@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn import functional
 
 import quorate
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.loops.federation.parties import terms
 from quorate.loops.federation.parties.adder import Adder
 from quorate.loops.step import batch_weights
@@ -118,7 +118,8 @@ def test_parties_with_alike_data_take_local_steps_only_if_their_denominators_are
 
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
-def test_no_denominator_is_sent_if_a_party_has_opacus(world, monkeypatch, tmp_path):
+@pytest.mark.parametrize("accept", [[], ["own denominators"]])
+def test_no_denominator_is_sent_if_a_party_has_opacus(world, monkeypatch, tmp_path, accept):
     from opacus import GradSampleModule
     from opacus.optimizers import DPOptimizer
 
@@ -130,7 +131,7 @@ def test_no_denominator_is_sent_if_a_party_has_opacus(world, monkeypatch, tmp_pa
         model = GradSampleModule(joined.make_model(case))
         settings = {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "expected_batch_size": 8}
         optimizer = DPOptimizer(torch.optim.SGD(model.parameters(), 0.2), **settings)
-        with quorate.distributed(model, optimizer, "auto", federation=federation, samples=80, **PLAIN):
+        with quorate.distributed(model, optimizer, "auto", federation=federation, samples=80, accept=accept, **PLAIN):
             for step in range(case.steps):
                 optimizer.zero_grad()
                 joined.compute_loss(case, model, *joined.draw_batch(case, 2, step)).backward()
@@ -138,10 +139,13 @@ def test_no_denominator_is_sent_if_a_party_has_opacus(world, monkeypatch, tmp_pa
 
     world.heard = deque()
     for party in range(2):
-        world.start(train, party, case=case, codec=None)
+        world.start(train, party, case=case, codec=None, accept=accept)
     world.start(train_privately, 2)
-    with pytest.warns(QuorateWarning, match="rows alone.*Opacus"):
-        world.run()
+    if not accept:
+        with pytest.raises(QuorateError, match=r"rows alone.*Opacus"):
+            world.run()
+        return
+    world.run()
     sent = [each for _, each in world.heard if isinstance(each.header, Term) and each.header.topic == "step"]
     assert {each.header.name for each in sent} == {"sizes 0", "weights 0", "gradients 0"}
     assert not any(each.tensors[terms.NUMBERS][0][1:].any() for each in sent if each.header.name == "weights 0")
