@@ -17,7 +17,7 @@ looks up `CacheKey.digest`, and reuses what it finds if `is_unchanged` accepts t
 
 Some inputs have no digest, so their runs are always recomputed: a function that uses an open file or a generator, a
 `Dataset` of more than 200,000 samples, and a module that was edited but not reloaded. Runs are not reused either if
-their data are unseeded, or if a file changed during the study.
+their data are unseeded. A study stops if the task changes while it runs.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ from quorate.analyses.experiments import workers
 from quorate.analyses.object_digest import Unidentified, digest_object
 from quorate.analyses.used_files import digest_path, list_changed, record_files, remember_files, remember_loaded
 from quorate.core import global_generators, registry
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, RunError
 from quorate.core.library_files import PACKAGE, list_site_folders
 from quorate.core.user_modules import list_stale, track_inputs
 from quorate.core.version import VERSION
-from quorate.core.warning_kinds import SpeedLimit, Unresolved, issue_warning
+from quorate.core.warning_kinds import SpeedLimit, issue_warning
 from quorate.runs.recipe import given, sizes
 from quorate.runs.recipe.builders import load_task
 from quorate.runs.recipe.recipe import Recipe
@@ -266,6 +266,9 @@ def map_in_processes(
         function: A module-level function, or a `partial` of one.
         keys: The key of each item.
         processes: The largest number of items that are computed at once.
+
+    Raises:
+        RunError: If a file that the task loads changes meanwhile.
     """
     shared = [number for number, key in enumerate(keys) if key.setup is not None]
     left = set(range(len(items)))
@@ -274,6 +277,7 @@ def map_in_processes(
         for place, found in workers.map_unordered(partial(_call_if_same, function), jobs, processes):
             if found:
                 left.remove(shared[place])
+                _require_same_task(keys[shared[place]])
                 yield shared[place], found[0]
         if left.intersection(shared):
             text = (
@@ -282,13 +286,28 @@ def map_in_processes(
             )
             issue_warning(SpeedLimit(text), stacklevel=2)
     for number in sorted(left):
-        yield number, function(items[number])
-    if changed := [path for task in dict.fromkeys(key.task for key in keys) for path in list_changed(task)]:
-        text = (
-            f"`{changed[0]}` has changed while the runs were computed, so they may have used different versions of it;"
-            " if it is an input of the training, repeat the command"
+        result = function(items[number])
+        _require_same_task(keys[number])
+        yield number, result
+
+
+def _require_same_task(key: CacheKey) -> None:
+    """Raise `RunError` if files have changed, so that the task is no longer the one that a key describes."""
+    changed = list_changed(key.task)
+    if changed and key.setup is not None:
+        digest, unidentified = _digest_setup(key.setup)
+        if digest == key.task:  # such as a log
+            return
+        is_code_kept = bool(unidentified)  # an edited module that is not loaded again
+    else:
+        is_code_kept = True
+    if is_code_kept:
+        changed = [path for path in changed if not path.endswith(".py")]
+    if changed:
+        raise RunError(
+            f"`{changed[0]}` has changed while the runs were computed, so they would not be comparable",
+            "repeat the command; if you restore the file first, the runs that had ended before the change are reused",
         )
-        issue_warning(Unresolved(text), stacklevel=2)
 
 
 def _call_if_same(function: Callable[[Any], Any], job: tuple[CacheKey, Any]) -> list[Any]:

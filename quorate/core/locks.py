@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.warning_kinds import Expense, issue_warning
 
 _UNSUPPORTED = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 
@@ -41,7 +41,7 @@ def lock_file(path: Path, *, shared: bool = False, wait: bool = True) -> Iterato
             if error.errno not in _UNSUPPORTED:
                 raise
             issue_warning(
-                Unresolved(
+                Expense(
                     f"the file system of `{path.parent}` has no locks: don't use this folder on two machines at once"
                 ),
                 stacklevel=3,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from functools import cache
 
 from quorate.core.terminal import escape_line, escape_paragraph
 
@@ -30,6 +31,12 @@ def format_log_line(text: str) -> str:
 def print_event(text: str) -> None:
     """Print a text to standard error, without time and level; see `escape_paragraph`."""
     print(escape_paragraph(text), file=sys.stderr, flush=True)
+
+
+@cache
+def print_once(text: str) -> None:
+    """Print a harmless fact to standard error, unless this process has printed it before."""
+    print_event(text)
 
 
 def log_to_stderr(text: str) -> None:

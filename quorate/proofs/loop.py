@@ -33,7 +33,7 @@ from quorate.core.keys import Signer
 from quorate.core.prng import Rand
 from quorate.core.release_rules import began_before
 from quorate.core.shared_models import is_shared
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.warning_kinds import DataLimit, issue_warning
 from quorate.proofs.claim import Job, read_document
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.initial_weights import KeptWeights, reset_layers
@@ -128,7 +128,7 @@ class Loop:
         if not is_earlier or self._initialize is not None or self._kept is None or _KEPT in job.declared:
             return self
         issue_warning(
-            Unresolved(
+            DataLimit(
                 "this proof is of version 0.6 or earlier, which replaced frozen weights by random ones. To accept only"
                 ' proofs that keep them, pass initialize="trainable"'
             ),

@@ -12,12 +12,12 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import write_atomically
-from quorate.core.log import Problem
+from quorate.core.log import Notice, Problem
 from quorate.core.metrics import higher_is_better, is_better, read_directions, to_mode
 from quorate.core.settings import EarlyStoppingSettings
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.warning_kinds import DataLimit, Expense, issue_warning
 from quorate.training.training import Training
 
 if TYPE_CHECKING:
@@ -25,11 +25,8 @@ if TYPE_CHECKING:
     from quorate.training.prepared import PreparedTask
 
 _KEPT = 4  # files of best models: those of the two complete checkpoints, and of incomplete ones
-_NO_METRIC = '[early_stopping] has no effect, because it has no `metric`; add one, such as metric = "loss"'
-_NEVER_EVALUATED = (
-    "[early_stopping] has no effect, because the model is not evaluated before the last step; set a smaller `evaluate`"
-    " in [record], above 0"
-)
+_NO_METRIC = "[early_stopping] has no effect, because it has no `metric`"
+_NEVER_EVALUATED = "[early_stopping] has no effect, because the model is not evaluated before the last step"
 _NEVER_MEASURED = (
     "[early_stopping] had no effect, because no evaluation produced a value for `{}`; the result is the last model"
 )
@@ -82,18 +79,42 @@ def find_selection_data(task: Any) -> str:
     return "test" if task.validation is None and task.early_stopping.validation is None else "validation"
 
 
+def require_effect(recipe: Recipe) -> None:
+    """Reject a new run whose [early_stopping] could select nothing.
+
+    Raises:
+        RecipeError: with what to type.
+    """
+    problem = _explain_no_effect(recipe)
+    if problem == _NO_METRIC:
+        raise RecipeError(problem, 'add one, such as metric = "loss"; or leave out [early_stopping]')
+    if problem:
+        raise RecipeError(problem, "set a smaller `evaluate` in [record], above 0; or leave out [early_stopping]")
+
+
+def _explain_no_effect(recipe: Recipe) -> str:
+    """Return why the recipe's [early_stopping] selects nothing; "" if it does, or if there is none."""
+    if recipe.early_stopping.metric is None:
+        return _NO_METRIC if recipe.early_stopping.model_fields_set else ""
+    if recipe.plan(recipe.workers).federated:
+        return ""
+    every = recipe.record.evaluate
+    if every == 0 or (recipe.steps is not None and every >= recipe.steps):
+        return _NEVER_EVALUATED
+    return ""
+
+
 def describe_selection(recipe: Recipe, training: PreparedTask) -> list[str]:
     """Return how early stopping selects the model, for `check` and the start of a run; a `Problem` is a warning."""
     settings = recipe.early_stopping
-    every = recipe.record.evaluate
+    if problem := _explain_no_effect(recipe):  # only a stored run gets here
+        return [DataLimit(problem)]
     if settings.metric is None:
-        return [Unresolved(_NO_METRIC)] if settings.model_fields_set else []
-    is_federated = recipe.plan(recipe.workers).federated
-    steps = recipe.steps
-    if not is_federated and (every == 0 or (steps is not None and every >= steps)):
-        return [Unresolved(_NEVER_EVALUATED)]
+        return []
     if find_selection_data(training.task) == "test":
-        return [Unresolved(_ON_TEST_DATA.format("the clients' test data" if is_federated else "the test data"))]
+        is_federated = recipe.plan(recipe.workers).federated
+        text = _ON_TEST_DATA.format("the clients' test data" if is_federated else "the test data")
+        return [Notice(text) if settings.validation == 0 else DataLimit(text)]  # the default up to 0.9
     share = training.task.early_stopping.validation
     data = "the validation data" if share is None else f"a held-out {100 * share:g}% of each client's training data"
     return [f"early stopping selects the model by its {settings.metric.removeprefix('test_')} on {data}"]
@@ -108,7 +129,8 @@ def describe_result(recipe: Recipe, training: PreparedTask, has_selected: bool) 
     metric = recipe.early_stopping.metric
     if metric is not None and not has_selected:
         return {"selection_warning": _NEVER_MEASURED.format(metric)}
-    warning = next((str(each) for each in describe_selection(recipe, training) if isinstance(each, Problem)), None)
+    notes = describe_selection(recipe, training)
+    warning = next((str(each) for each in notes if isinstance(each, Problem | Notice)), None)
     found = {} if warning is None else {"selection_warning": warning}
     if metric is None or warning == _NEVER_EVALUATED:
         return found
@@ -144,7 +166,7 @@ def _continue_old_direction(settings: EarlyStoppingSettings, declared: Mapping[s
             else "that is wrong, so the best model is selected only among the evaluations from now on"
         )
         began = f"this run began with the assumption that {'higher' if assumed else 'lower'} `{name}` is better"
-        issue_warning(Unresolved(f"{began}; {then}"), stacklevel=2)
+        issue_warning(DataLimit(f"{began}; {then}"), stacklevel=2)
     return settings.model_copy(update={"mode": to_mode(assumed if known is None else known)})
 
 
@@ -190,7 +212,7 @@ class BestModel:
             self.parameters = load(path.read_bytes())["parameters"]
         except (OSError, SafetensorError, KeyError):
             lost = f"`{path}` is missing or damaged: the result is the best model that is evaluated from now on"
-            issue_warning(Unresolved(lost), stacklevel=2)
+            issue_warning(Expense(lost), stacklevel=2)
             return
         self.step, self.value, self.since = int(saved["step"]), float(saved["value"]), int(saved["since"])
         self._saved = self.step

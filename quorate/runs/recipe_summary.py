@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from pathlib import Path
 
 from quorate.core.cluster import find_missing_units
-from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.exchange.aggregators import aggregator_name, configured_f, is_robust
 from quorate.exchange.cost_model import describe_route
 from quorate.programs import Plan
 from quorate.runs.recipe.labels import READERS
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.workload import workload_for_recipe
-from quorate.tasks.script import training_on_import
 
 _DETAILS = {
     *("aggregation", "all-reduce", "weights", "samples", "neighbours", "spectral gap", "consensus step", "staleness"),
@@ -51,7 +48,6 @@ def summary(recipe: Recipe) -> list[tuple[str, str]]:
         why = "all workers wait for one another; checkpoints are possible only then"
         lines.append(("barriers", f"every {plan.barrier} steps, {why}"))
     lines += _describe_layers(recipe)
-    lines += [("warning", each) for each in _script_warnings(recipe)]
     lines += [("units", each) for each in find_missing_units(recipe.cluster)]
     lines += _describe_faults(recipe)
     if not plan.trains:
@@ -133,23 +129,6 @@ def collective_name(recipe: Recipe) -> str:
     """Return the name of the collective that sums a recipe's updates, dense or sparse."""
     table = "collective" if recipe.exchange.uses_all_reduce else "sparse_collective"
     return str(recipe.tables[table]["name"])
-
-
-def _script_warnings(recipe: Recipe) -> list[WarningText]:
-    """Return a warning if the task is a script that starts training when it is imported."""
-    task = recipe.tables["task"]
-    if not recipe.task_properties.imports_script or not str(task.get("file")).endswith(".py"):
-        return []
-    path = recipe.folder / task["file"]
-    if not path.is_file():
-        path = Path(task["file"])
-    if not path.is_file():
-        return []
-    line = training_on_import(path)
-    if line is None:
-        return []
-    hint = 'put the training below `if __name__ == "__main__":`'
-    return [Unresolved(f"`{task['file']}` trains when it is imported, in line {line}: {hint}")]
 
 
 def _describe_worker_weights(recipe: Recipe, federated: bool) -> str:

@@ -15,7 +15,6 @@ from quorate.runs.engines.simulator import Simulator, _fit_to_cluster
 from quorate.runs.open_run import OpenRun
 from quorate.runs.preparation import PreparedRun
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.workload import workload_for_recipe
 from quorate.training.prepared import PreparedTask
 
 
@@ -46,7 +45,6 @@ def rehearse(prepared: PreparedRun) -> list[WarningText]:
     recipe = _shorten(prepared.recipe)
     size = recipe.workers
     training = _fit_to_cluster(recipe, size, prepared.training)
-    problems = workload_for_recipe(recipe, size)._try_later_batches(recipe, training)
     engine = Simulator()
     facts = prepared.facts | engine.facts(recipe, size, training, lambda text: None)
     facts[run_folder.WITHOUT_REPORT] = "it is a rehearsal"
@@ -59,14 +57,14 @@ def rehearse(prepared: PreparedRun) -> list[WarningText]:
         try:
             engine.carry_out(run)
         except _FirstStepDone:
-            return problems
+            return []
         not_measured = run_folder.read(where)["not_measured"]
     del not_measured["report"]
-    if len(training.task.test):
-        problems += [
-            Expense(f"after a trial step, `{name}` could not be evaluated: {why}") for name, why in not_measured.items()
-        ]
-    return problems
+    if not len(training.task.test):
+        return []
+    return [
+        Expense(f"after a trial step, `{name}` could not be evaluated: {why}") for name, why in not_measured.items()
+    ]
 
 
 def _stop(steps: int, measures: dict[str, float]) -> None:

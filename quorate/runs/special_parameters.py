@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.missing_gradients import find_marked
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.warning_kinds import DataLimit, issue_warning
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan
@@ -75,7 +75,7 @@ def _check_max_norm(recipe: Recipe, training: Training) -> None:
                 " program's `Plan`",
             )
         issue_warning(
-            Unresolved(
+            DataLimit(
                 f"{problem}, which is wrong if `{program}` exchanges only gradients; declare"
                 " `sends_gradients` in its plan"
             ),

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 import torch
 
 from quorate.core.errors import RunError
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.warning_kinds import Expense, issue_warning
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
-_MAX_COPIED_ENTRIES = 10**9  # if every worker gathers the updates of all
+_MANY_ENTRIES = 10**9  # of copies, if every worker gathers the updates of all
 
 
 @contextmanager
@@ -26,15 +26,15 @@ def guard_shared_tensors(recipe: Recipe, size: int, training: PreparedTask) -> I
     if size == 1 or hasattr(recipe.program.func, "plan") or not isinstance(training, Training):
         yield False
         return
-    is_affordable = size**2 * training.layout.numel <= _MAX_COPIED_ENTRIES
-    if not is_affordable:
+    if size**2 * training.layout.numel > _MANY_ENTRIES:
         text = (
-            "to save memory, simulated workers share the tensors that they restore and receive, so the program must"
-            " not write to them. `check_aliasing = true` in [simulator] tests that, and `@with_plan` declares it"
+            "each simulated worker gets a copy of the tensors that it restores and receives, which may take much"
+            " memory. If the program never writes to them, as `check_aliasing = true` in [simulator] tests, declare it"
+            " by `@with_plan`"
         )
-        issue_warning(Unresolved(text), stacklevel=2)
+        issue_warning(Expense(text), stacklevel=2)
     before = training.initial().clone()
-    yield is_affordable
+    yield True
     if not torch.allclose(before, training.initial(), rtol=0, atol=0, equal_nan=True):
         raise RunError(
             "the program has written to `training.initial()`, which all simulated workers share",

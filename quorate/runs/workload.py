@@ -17,7 +17,6 @@ from torch import Tensor
 from quorate.core import registry, units
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, RunError, suggestion
-from quorate.core.warning_kinds import WarningText
 from quorate.runs.progress import Write, progress_bar, write_line
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
@@ -141,9 +140,8 @@ class Workload:
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         """Simulate the first step as a run does, to see whether it can begin; see `quorate.runs.forecast.check_run`."""
 
-    def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[WarningText]:
-        """Try the model on batches of sizes that the first step may not have, and return a warning for each failure."""
-        return []
+    def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> None:
+        """Try the model on batches of sizes that the first step may not have, and refuse the run if it fails."""
 
     def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
         """Return the settings that would have no effect on this model, with the reasons; see `Plan.idle_settings`."""

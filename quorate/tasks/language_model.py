@@ -151,7 +151,7 @@ def language_model(
         build: Callable[[], nn.Module] = partial(Gpt, layers, width, heads, length, dropout)
     else:
         is_old = get_split_options().before_0_10
-        build = partial(PretrainedModel, model, length, lora, quantize=quantize, may_drop_encoder=is_old)
+        build = partial(PretrainedModel, model, length, lora, quantize=quantize, allows_partial_load=is_old)
     tokens = load_tokens(model)
     corpus, remarks = Corpus(tokens.size), Remarks()
 

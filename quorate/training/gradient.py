@@ -25,7 +25,7 @@ from quorate.core.model_draws import PassSeeding
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
 from quorate.core.torch_internals import AnyBatchNorm
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.warning_kinds import DataLimit, issue_warning
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
@@ -520,7 +520,7 @@ class Gradient:
             f"the model changes its buffer `{name.removeprefix('model.')}`, but did not in its first pass, so workers"
             " don't average it and no checkpoint holds it; change it in every forward pass in training mode"
         )
-        issue_warning(Unresolved(text), stacklevel=2)
+        issue_warning(DataLimit(text), stacklevel=2)
 
     def _accumulate_unweighted(self, parameters: Tensor, batch: Batch) -> tuple[float, list[Tensor]]:
         """Return the loss and gradients of a batch that needs normalisers only if a loss term has no labels in it."""

@@ -22,10 +22,11 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError, RecipeError, suggestion
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.layout import Layout
+from quorate.core.log import print_once
 from quorate.core.prng import Rand
 from quorate.core.torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.trees import Tree
-from quorate.core.warning_kinds import Expense, Unresolved, WarningText, issue_warning
+from quorate.core.warning_kinds import DataLimit, Expense, issue_warning
 from quorate.tasks import RECORDED, Data, Task
 from quorate.tasks.own_training import FIT_ARGUMENTS, OwnTrainingTask, list_arguments
 from quorate.training.gradient import Gradient, TaskError, describe_exception
@@ -37,15 +38,19 @@ from quorate.training.task_errors import _TaskDiverged, require_finite
 
 _PREFIX = "model."  # of the model's names in a layout
 _UNCHANGED = "the training function has left the model as it was"
-_TRAIN_IT = "it must train the model that it receives, with an optimizer that it builds from this model's parameters"
+_TRAIN_IT = (
+    "it must train the model that it receives, with an optimizer that it builds from this model's parameters; if it"
+    " only adapts buffers, name them in the task's `averaged`"
+)
 _TIMINGS = (
     *("epoch", "eval_runtime", "eval_samples_per_second", "eval_steps_per_second"),
     "eval_model_preparation_time",
 )
-_FIXED_SEED = Unresolved(
+_FIXED_SEED = (
     "the training function sets the same seed in each round, as `Trainer` does by default, so it draws the same batches"
-    " again; give it the argument `seed`, and pass that on, as in `TrainingArguments(seed=seed)`"
+    " again"
 )
+_PASS_SEED = "give it the argument `seed`, and pass that on, as in `TrainingArguments(seed=seed)`"
 
 
 @dataclass(frozen=True)
@@ -108,7 +113,6 @@ class OwnCodeRunner:
     def __init__(self, task: Task, gradient: Gradient, rand: Rand) -> None:
         assert isinstance(task, OwnTrainingTask)
         self._task, self._code, self._gradient, self._rand = task, task.code, gradient, rand
-        self._warned = set[str]()
         self._is_secret = False
         self._own_seed: tuple[int, int] | None = None  # the first that the training function has set, and its round
 
@@ -130,7 +134,8 @@ class OwnCodeRunner:
             The trained parameters (d,), the loss, and the client's new state.
 
         Raises:
-            TaskError: If the function fails, trains nothing in the first round, or leaves a model that can't be sent.
+            TaskError: If the function fails, trains nothing in the first round, sets the same seed in two rounds, or
+                leaves a model that can't be sent.
         """
         code, test, kept = self._code, self._task.test, unpack_state(state)
         model, names = self._copy_model(start), list_arguments(code.fit, FIT_ARGUMENTS)
@@ -148,16 +153,19 @@ class OwnCodeRunner:
         if used_seed != given_seed:
             self._own_seed = self._own_seed or (used_seed, round)
             if self._own_seed[0] == used_seed and self._own_seed[1] != round:
-                self._warn_once(_FIXED_SEED)
+                if not self._task.rules.before_0_10:
+                    raise TaskError(_FIXED_SEED, _PASS_SEED)._declare_public(remedy=_PASS_SEED)
+                issue_warning(DataLimit(f"{_FIXED_SEED}; {_PASS_SEED}"))
         loss, parameters = self._read_loss(returned, model), self._read_parameters(model)
         if self._task.buffers.name == "frozen" and (count := self._gradient.layout.buffers):
             parameters[-count:] = start[-count:]
         trained = self._gradient.layout.parameters.numel
         if torch.equal(parameters[:trained], start[:trained]):
             # Later, a model may have converged, or a rate may have fallen to 0.
-            if round == 0 and torch.equal(parameters, start) and not self._task.rules.before_0_10:
+            has_other_result = not torch.equal(parameters, start) and (code.averaged or not trained)
+            if round == 0 and not has_other_result and not self._task.rules.before_0_10:
                 raise TaskError(f"{_UNCHANGED} in round 1", _TRAIN_IT)
-            self._warn_once(Unresolved(f"{_UNCHANGED}; {_TRAIN_IT}"))
+            print_once(f"{_UNCHANGED} in a round, apart from any buffers")
         return parameters, loss, pack_state(kept)
 
     def evaluate(self, parameters: Tensor, data: Data, positions: Tensor | None = None) -> dict[str, float]:
@@ -188,11 +196,10 @@ class OwnCodeRunner:
         if needed not in values:
             problem = f"the evaluation has no `{needed.removeprefix('test_')}`, only: {', '.join(values) or 'nothing'}"
             hint = 'return or log it; `client_metric` chooses between "loss" and "accuracy"'
-            if needed != LOSS or not values or data is self._task.validation:
+            stops_early = self._task.early_stopping.metric is not None and not self._task.rules.before_0_10
+            if needed != LOSS or not values or data is self._task.validation or stops_early:
                 raise TaskError(problem, hint)
-            self._warn_once(
-                Unresolved(f"{problem}; so clients can neither compare models nor stop early. For that, {hint}")
-            )
+            print_once(f"{problem}; so clients compare no models. For that, {hint}")
         return values
 
     def _copy_model(self, parameters: Tensor) -> nn.Module:
@@ -254,11 +261,6 @@ class OwnCodeRunner:
             if not piece.isfinite().all():
                 raise _TaskDiverged(f"the training function has left values in `{name}` that are not finite")
         return torch.cat(pieces)
-
-    def _warn_once(self, text: WarningText) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            issue_warning(text, stacklevel=2)
 
 
 @contextmanager

@@ -8,6 +8,7 @@ import random
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from safetensors.torch import save_file
 from quorate.analyses import cache_key
 from quorate.analyses.cache_key import compute_keys
 from quorate.analyses.experiments.trials import run_trials
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateWarning, RunError
 from quorate.core.user_modules import list_user_modules
 from quorate.runs.recipe.given import build_recipe
 from quorate.runs.run import load_recipe
@@ -307,7 +308,16 @@ def test_a_run_on_data_that_changed_during_the_sweep_is_not_reused_when_the_chan
     load = write_reading_project("polars", "1")
     script = Path("own_reading.py")
     script.write_text(script.read_text().replace("torch.eye(8)", "torch.eye(8) * read()"))
-    with pytest.warns(QuorateWarning, match="factor.csv` has changed while the runs were computed"):
-        run_trials([load()], processes=1, progress=lambda done: write_factor(2, monkeypatch))
+    with pytest.raises(RunError, match=r"factor\.csv` has changed while the runs were computed"):
+        run_trials([replace(load(), seed=1), load()], processes=1, progress=lambda done: write_factor(2, monkeypatch))
     write_factor(1, monkeypatch)
     assert sweep(load()) == sweep(load(), fresh=True)
+
+
+def test_a_sweep_goes_on_if_a_changed_file_leaves_the_task_as_it_was(monkeypatch):
+    write_factor(1, monkeypatch)
+    load = write_reading_project("polars", "1")
+    script = Path("own_reading.py")
+    script.write_text(script.read_text().replace("torch.eye(8)", "torch.eye(8) * (read() > 0)"))
+    recipes = [replace(load(), seed=1), load()]
+    assert len(run_trials(recipes, processes=1, progress=lambda done: write_factor(2, monkeypatch))) == 2

@@ -162,19 +162,33 @@ def test_a_tenth_is_held_out_by_default_except_in_a_run_of_0_9():
 
 
 @pytest.mark.integration
+def test_a_selection_on_test_data_is_marked(tmp_path):
+    recipe = recipe_for(noisy_task(), {"metric": "loss", "validation": 0}, 3)
+    assert [label for label, text in summary(recipe, None) if "optimistic" in text] == ["model"]
+    assert runs.simulate(recipe, 2, tmp_path / "run")["selected_on"] == "test"
+    assert "their metrics are optimistic" in repr(quorate.load(tmp_path / "run"))
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize(
-    ("stopping", "tables", "words", "selected_on"),
-    [
-        ({"metric": "loss", "validation": 0}, {}, "their metrics are optimistic", "test"),
-        ({"patience": 2}, {}, "no effect, because it has no `metric`", None),
-        ({"metric": "loss"}, {"record": {"evaluate": 0}}, "not evaluated before the last step", None),
-    ],
+    ("stopping", "evaluate", "words"),
+    [({"patience": 2}, 1, "it has no `metric`"), ({"metric": "loss"}, 0, "not evaluated before the last step")],
 )
-def test_check_and_the_result_warn_of_a_doubtful_selection(tmp_path, stopping, tables, words, selected_on):
-    recipe = recipe_for(noisy_task(), stopping, 3, **tables)
-    assert any(label == "warning" and words in text for label, text in summary(recipe, None))
-    assert runs.simulate(recipe, 2, tmp_path / "run").get("selected_on") == selected_on
-    assert words in repr(quorate.load(tmp_path / "run"))
+def test_early_stopping_without_an_effect_is_refused_unless_the_run_is_stored(tmp_path, stopping, evaluate, words):
+    recipe = recipe_for(noisy_task(), stopping, 3, record={"evaluate": evaluate})
+    for attempt in (lambda: summary(recipe, None), lambda: runs.simulate(recipe, 2, tmp_path / "run")):
+        with pytest.raises(RecipeError, match=words):
+            attempt()
+    assert runs.simulate(replace(recipe, run_rules=RULES_OF_0_9), 2, tmp_path / "run")["steps"] == 3
+
+
+@pytest.mark.integration
+def test_a_short_run_is_evaluated_often_enough_by_default(tmp_path):
+    stopping = {"metric": "loss", "patience": 3, "validation": 0.3}
+    default = runs.simulate(recipe_for(noisy_task(), stopping, 45, record={}), 2, tmp_path / "default")
+    given = runs.simulate(recipe_for(noisy_task(), stopping, 45, record={"evaluate": 5}), 2, tmp_path / "given")
+    assert default["steps"] < 45
+    assert default["parameters_sha256"] == given["parameters_sha256"]
 
 
 def test_a_metric_that_is_never_a_number_selects_nothing(tmp_path):
@@ -262,9 +276,11 @@ def test_impossible_rules_are_refused(tmp_path, changes, message):
         load(write_recipe(tmp_path, changes))
 
 
-def test_an_elastic_run_warns_that_it_ignores_early_stopping(tmp_path):
+def test_an_elastic_run_refuses_early_stopping_unless_it_is_stored(tmp_path):
     path, lines = write_recipe(tmp_path, {"early_stopping": {"metric": "loss", "validation": 0.5}}), []
-    prepared = Elastic().prepare(load(path), 2, None, lines.append)
+    with pytest.raises(RecipeError, match="has no effect with --elastic"):
+        Elastic().prepare(load(path), 2, None, lines.append)
+    prepared = Elastic().prepare(replace(load(path), run_rules=RULES_OF_0_9), 2, None, lines.append)
     assert "has no effect with --elastic" in prepared.facts["selection_warning"]
     assert [line for line in lines if "early" in line] == [prepared.facts["selection_warning"]]
     assert prepared.training.task.validation is None
@@ -275,7 +291,7 @@ def test_runs_with_other_test_targets_are_not_comparable(tmp_path):
     task = noisy_task()
     tasks = [task, replace(task, test=Data(task.test.x + 1, task.test.y)), replace(task, test=task.train)]
     for number, each in enumerate(tasks):
-        runs.simulate(recipe_for(each, {}, 1), 2, tmp_path / str(number))
+        runs.simulate(recipe_for(each, None, 1), 2, tmp_path / str(number))
     records = [run_record.load(tmp_path / name) for name in "012"]
     assert table.describe_selection(records[:2]) == []
     assert "not comparable" in table.describe_selection(records)[0]

@@ -73,15 +73,3 @@ def test_the_epsilon_of_a_client_that_is_in_all_rounds_does_not_depend_on_who_ad
     more = f'[privacy]\nclip_norm = 1.0\nnoise_multiplier = 2.0\nnoise = "{noise}"\nsecure_aggregation = {secure}'
     program = FEDERATED.replace("cohort = 3", "cohort = 5")
     assert "epsilon: 3.71 after all rounds, delta = 1e-05: reasonable protection" in lines(program, more)
-
-
-@pytest.mark.parametrize(("guard", "warned"), [("for _ in range(2):", True), ('if __name__ == "__main__":', False)])
-def test_a_script_that_trains_when_it_is_imported_is_reported(guard, warned, tmp_path):
-    (tmp_path / "own.py").write_text(
-        f"import torch\n\ndef step():\n    loss.backward()\n\n{guard}\n    loss.backward()\n"
-    )
-    text = RECIPE.format(program='synchronous_sgd"\nsteps = 3', more="").replace(
-        '"digits"', '"script"\nfile = "own.py"'
-    )
-    warnings = [line for label, line in summary(parse(text, "tried", tmp_path)) if label == "warning"]
-    assert [line.startswith("`own.py` trains when it is imported, in line 6: ") for line in warnings] == [True] * warned

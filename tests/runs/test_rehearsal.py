@@ -55,13 +55,14 @@ ROUNDS = {"name": "federated", "rounds": 3, "batch": 10}
     ("program", "settings", "tables", "cause"),
     [
         (ROUNDS, {"samples": 48}, {}, "too few samples"),
+        (ROUNDS, {"samples": 41}, {}, "client 0 would fail in each round, in its batch of size 1"),
         (STEPS, {"flaw": "test loss"}, {}, "test data is not finite"),
         (STEPS, {"flaw": "metric"}, {"early_stopping": {"metric": "score", "mode": "max"}}, "failed.*no such class"),
         (STEPS | {"name": "split_learning", "cut": 1}, {"samples": 8}, {}, "too few samples"),
         (STEPS | {"name": "pipeline"}, {}, {"workers": 2}, "unit `0` of the model failed.*too few samples"),
         (ROUNDS, {}, {"privacy": {"example_clip_norm": 1.0}}, "one example.*too few samples"),
     ],
-    ids=["short last batch", "final evaluation", "early stopping", "last turn", "pipeline", "DP-SGD"],
+    ids=["short last batch", "one client", "final evaluation", "early stopping", "last turn", "pipeline", "DP-SGD"],
 )
 def test_check_raises_the_error_of_the_run(program, settings, tables, cause, tmp_path):
     recipe = make_recipe(tmp_path, program, settings, **tables)
@@ -71,14 +72,9 @@ def test_check_raises_the_error_of_the_run(program, settings, tables, cause, tmp
         summary(recipe)
 
 
-@pytest.mark.parametrize(
-    ("program", "settings", "warning"),
-    [(ROUNDS, {"samples": 41}, "will fail in its batch of size 1"), (STEPS, {"flaw": "metric"}, "no such class")],
-    ids=["one client", "one metric"],
-)
-def test_check_warns_of_a_failure_that_the_run_survives(program, settings, warning, tmp_path):
-    lines = summary(make_recipe(tmp_path, program, settings))
-    assert [label for label, text in lines if warning in text] == ["warning"]
+def test_check_warns_of_a_metric_that_fails(tmp_path):
+    lines = summary(make_recipe(tmp_path, STEPS, {"flaw": "metric"}))
+    assert [label for label, text in lines if "no such class" in text] == ["warning"]
 
 
 def test_check_writes_no_file_and_spends_no_privacy_budget(tmp_path, monkeypatch):
@@ -88,13 +84,14 @@ def test_check_writes_no_file_and_spends_no_privacy_budget(tmp_path, monkeypatch
     assert list(tmp_path.iterdir()) == []
 
 
-def test_check_warns_that_early_stopping_selects_no_personal_model(tmp_path):
+def test_check_says_that_early_stopping_selects_no_personal_model(tmp_path):
     recipe = make_recipe(tmp_path, ROUNDS, {}, algorithm={"name": "ditto"}, early_stopping={"metric": "loss"})
-    assert [label for label, text in summary(recipe) if "global model only" in text] == ["warning"]
+    assert [label for label, text in summary(recipe) if "global model only" in text] == ["model"]
 
 
 def test_result_names_the_error_of_a_client_that_the_run_has_survived(tmp_path):
-    simulate(make_recipe(tmp_path, ROUNDS, {"samples": 41}, comparison={"clients": 0}), 4, tmp_path / "run")
+    tables = {"comparison": {"clients": 0}, "self_check": {"enabled": False}}
+    simulate(make_recipe(tmp_path, ROUNDS, {"samples": 41}, **tables), 4, tmp_path / "run")
     (line,) = Federated().outcome(tmp_path / "run", {})
     assert line.startswith("warning: in 3 of 3 rounds, client 0 sent an error")
     assert "too few samples" in line
@@ -105,6 +102,7 @@ def test_result_names_the_error_of_a_client_that_the_run_has_survived(tmp_path):
     [
         (ROUNDS | {"over_selection": 0.5}, {}, "`over_selection` in [program]"),
         (ROUNDS, {"comparison": {"clients": 0, "times": 3}}, "`times` in [comparison]"),
+        (ROUNDS | {"quorum": 2}, {"privacy": {"secure_aggregation": True}}, "`quorum` in [program]"),
         (STEPS, {"codec": [{"name": "count_sketch"}]}, "[[codec]]"),
         (STEPS, {"learning_rate": {"name": "steps", "at": [500]}}, "[learning_rate]"),
     ],

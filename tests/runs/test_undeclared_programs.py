@@ -35,10 +35,10 @@ async def descend_in_place(node, training, exchange, *, steps: int = 3, batch: i
     return None if mistake == "return" else parameters
 
 
-def simulate(folder, **settings):
+def simulate(folder, is_checked=True, **settings):
     program = {"name": f"{__name__}:descend_in_place", **settings}
     task = quorate.Task(build_model, nn.MSELoss(), (X, Y), (X, Y))
-    return quorate.simulate(task, workers=3, program=program, out=folder)
+    return quorate.simulate(task, workers=3, program=program, self_check={"enabled": is_checked}, out=folder)
 
 
 @pytest.mark.integration
@@ -89,12 +89,12 @@ def test_a_missing_commit_gets_a_warning(tmp_path):
         simulate(tmp_path, mistake="commit")
 
 
-@pytest.mark.filterwarnings("ignore:the program commits")
 @pytest.mark.usefixtures("shared_tensors")
-def test_a_run_too_large_for_copies_says_so(tmp_path, monkeypatch):
-    monkeypatch.setattr("quorate.runs.undeclared_programs._MAX_COPIED_ENTRIES", 0)
-    with pytest.warns(QuorateWarning, match="share the tensors"), pytest.raises(QuorateError, match="has written to"):
-        simulate(tmp_path)
+def test_a_large_run_also_gets_copies_and_says_so(tmp_path, monkeypatch):
+    expected = simulate(tmp_path / "small").parameters
+    monkeypatch.setattr("quorate.runs.undeclared_programs._MANY_ENTRIES", 0)
+    with pytest.warns(QuorateWarning, match="may take much memory"):
+        torch.testing.assert_close(simulate(tmp_path / "large").parameters, expected)
 
 
 @dataclass(frozen=True)
@@ -172,15 +172,15 @@ MASKED = {"program": {"name": "federated", "rounds": 1}, "privacy": {"secure_agg
     ("name", "tables", "settings"),
     [("ShapedPower", {}, {}), ("ShapedPower", MASKED, {}), ("LatePower", {}, {"length": 3})],
 )
-@pytest.mark.filterwarnings("ignore:the messages of")
-def test_a_codec_that_is_not_linear_for_the_real_length_is_refused(name, tables, settings, tmp_path):
+def test_a_codec_that_is_not_linear_for_the_real_length_is_refused(name, tables, settings, tmp_path, monkeypatch):
+    with pytest.raises(QuorateError, match="does not say whether"):
+        train_with(tmp_path, name, tables, exponent=0.5, **settings)
+    monkeypatch.setattr("quorate.runs.preparation._try_codecs", lambda recipe: None)  # as in a run of 0.9
     with pytest.raises(QuorateError, match="would be summed before decoding"):
         train_with(tmp_path, name, tables, exponent=0.5, **settings)
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("name", "exponent"), [("ShapedPower", 1.0), ("DeclaredPower", 0.5)])
-@pytest.mark.filterwarnings("ignore:the messages of")
-def test_a_codec_that_needs_the_real_length_trains_if_it_is_linear_or_declared(name, exponent, tmp_path):
-    run = train_with(tmp_path, name, exponent=exponent)
+def test_a_codec_that_needs_the_real_length_trains_if_it_is_declared(tmp_path):
+    run = train_with(tmp_path, "DeclaredPower", exponent=0.5)
     torch.testing.assert_close(run.parameters["weight"], torch.full((1, 3), 1 - 0.4**5))

@@ -13,10 +13,10 @@ from torch import nn
 from torch.utils.data import ChainDataset, DataLoader, SubsetRandomSampler, TensorDataset, WeightedRandomSampler
 
 from quorate import own_training, simulate
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.jsonl import read_lines
 from quorate.core.prng import Rand
-from quorate.core.settings import BufferSettings
+from quorate.core.settings import BufferSettings, EarlyStoppingSettings
 from quorate.core.trees import flatten, nest
 from quorate.runs.federation.exit_gate import OPEN_GATE
 from quorate.tasks.partitions.iid import iid
@@ -126,8 +126,7 @@ def test_calls_are_seeded_and_leave_neither_the_process_nor_the_model_changed():
 
     training = Training(own_training(Adapted(), fit, (X, Y)), iid, 1, Rand(0))
     before = torch.get_rng_state().tolist(), np.random.get_state()[1].tolist(), random.getstate()
-    with pytest.warns(QuorateWarning, match="left the model as it was"):
-        _ = [training.own_code.fit(training.initial(), Y, {}, 0, 1, 7) for _ in range(2)]
+    _ = [training.own_code.fit(training.initial(), Y, {}, 0, 1, 7) for _ in range(2)]
     first = torch.rand((), generator=torch.Generator().manual_seed(7)).item()
     assert drawn == [(first, np.random.RandomState(7).rand(), random.Random(7).random(), 7, False)] * 2
     assert before == (torch.get_rng_state().tolist(), np.random.get_state()[1].tolist(), random.getstate())
@@ -208,17 +207,30 @@ def test_a_real_client_draws_new_random_numbers_unless_it_chooses_the_simulation
         assert (values.count(values[0]) == 4) == bool(repeatable)
 
 
-def test_an_evaluation_needs_no_loss():
+def test_an_evaluation_needs_a_loss_only_for_early_stopping():
     task = own_training(Adapted, lambda model, data: 1.0, (X, Y), (X, Y), evaluate=lambda model, data: {"dice": 0.5})
     training = Training(task, iid, 1, Rand(0))
-    with pytest.warns(QuorateWarning, match="neither compare models nor stop early"):
-        assert training.own_code.evaluate(training.initial(), task.test) == {"dice": 0.5}
+    assert training.own_code.evaluate(training.initial(), task.test) == {"dice": 0.5}
+    stopping = Training(replace(task, early_stopping=EarlyStoppingSettings(metric="loss")), iid, 1, Rand(0))
+    with pytest.raises(QuorateError, match="the evaluation has no `loss`"):
+        stopping.own_code.evaluate(training.initial(), task.test)
 
 
 def test_a_function_that_trains_nothing_in_the_first_round_is_refused():
     training = Training(own_training(Adapted, lambda model, data: 1.0, (X, Y)), iid, 1, Rand(0))
     with pytest.raises(QuorateError, match="left the model as it was in round 1"):
         training.own_code.fit(training.initial(), Y, {}, 0, 0, 7)
+
+
+def test_a_function_that_changes_only_running_statistics_must_name_them():
+    def fit(model, data):
+        model.norm(data[0])
+
+    training = Training(own_training(Adapted, fit, (X, Y)), iid, 1, Rand(0))
+    with pytest.raises(QuorateError, match="left the model as it was in round 1"):
+        training.own_code.fit(training.initial(), Y, {}, 0, 0, 7)
+    training = Training(own_training(Adapted, fit, (X, Y), averaged=["norm"]), iid, 1, Rand(0))
+    training.own_code.fit(training.initial(), Y, {}, 0, 0, 7)
 
 
 @pytest.mark.integration
@@ -232,7 +244,7 @@ def test_a_run_records_no_training_loss_if_the_function_returns_none(tmp_path):
     assert {line.get("loss") for line in lines} == {None}
 
 
-def test_the_same_seed_in_each_round_is_reported():
+def test_the_same_seed_in_each_round_is_refused():
     def fit(model, data):
         torch.manual_seed(42)
         model.adapter.weight.data += 1
@@ -240,7 +252,7 @@ def test_the_same_seed_in_each_round_is_reported():
 
     training = Training(own_training(Adapted, fit, (X, Y)), iid, 1, Rand(0))
     training.own_code.fit(training.initial(), Y, {}, 0, 0, 7)
-    with pytest.warns(QuorateWarning, match="the same seed in each round"):
+    with pytest.raises(QuorateError, match="the same seed in each round"):
         training.own_code.fit(training.initial(), Y, {}, 0, 1, 8)
 
 

@@ -29,7 +29,7 @@ from quorate.core.memory import collecting_less_garbage
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaf
-from quorate.core.warning_kinds import SpeedLimit, Unresolved
+from quorate.core.warning_kinds import DataLimit, SpeedLimit
 from quorate.engines import NullRecorder
 from quorate.engines.local_training.trainer import CohortTrainer
 from quorate.exchange.exchange import Exchange
@@ -187,7 +187,7 @@ def _load_true_samples(training: Training) -> bool:
         training.task = replace(task, train=train, test=test)
         return True
     warn_of_problem(
-        Unresolved(
+        DataLimit(
             "the inputs don't fit into one tensor of 1 GiB, so the audit infers no attributes. It reconstructs real"
             " numbers only if all inputs are such, and have fixed shapes"
         )

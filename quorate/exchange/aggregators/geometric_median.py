@@ -20,9 +20,9 @@ from typing import Annotated
 import torch
 from torch import Tensor
 
+from quorate.core.log import print_once
 from quorate.core.messages import Visibility
 from quorate.core.registry import ADDED
-from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.exchange.aggregators import given, needs, withstands
 from quorate.exchange.aggregators.common.cache_blocks import one_thread
 from quorate.exchange.aggregators.common.distances import NEAR, Geometry, geometry, recenter_geometry, weighted_sum
@@ -53,7 +53,7 @@ def geometric_median(
             f has no other effect on the result.
         per_tensor: take a separate median for each of the model's parameter tensors, as the baseline of DRACO does.
             Running statistics count as one tensor, and so does a message that is not laid out as a model's parameters;
-            a warning says so.
+            the run says so.
         tensors: the consecutive entries of each tensor; None if the updates count as one tensor.
 
     Returns:
@@ -67,11 +67,10 @@ def geometric_median(
     if per_tensor and tensors is not None:
         return torch.cat([geometric_median(updates[:, entries], weights, f=f) for entries in tensors])
     if per_tensor:
-        message = (
+        print_once(
             f"geometric_median has `per_tensor`, but takes one median of {updates.shape[1]:,} entries: they are running"
             " statistics, or the program does not say which tensors they belong to"
         )
-        issue_warning(Unresolved(message), stacklevel=2)
     found = center_at_medoid(updates, geometry(geometric_median, updates, weights, f))
     with one_thread():
         shares = weights_of_median(found)

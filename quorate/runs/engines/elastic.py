@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 from quorate.core.errors import RecipeError
 from quorate.core.settings import EarlyStoppingSettings
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import DataLimit
 from quorate.runs import run_folder
 from quorate.runs.elastic_coordinator import Options as Options
 from quorate.runs.elastic_coordinator import coordinate, resolve_quorum
@@ -21,8 +21,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.training.prepared import PreparedTask
 
 _NO_EARLY_STOPPING = (
-    "[early_stopping] has no effect with --elastic, because the worker that keeps the best model may leave: the run"
-    " trains on all data for all steps, and its result is the last model"
+    "[early_stopping] has no effect with --elastic, because the worker that keeps the best model may leave"
 )
 
 
@@ -54,7 +53,7 @@ class Elastic(Engine):
         return size
 
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
-        """Prepare the run as the base engine does, but turn off early stopping with a warning."""
+        """Prepare the run as the base engine does, but without early stopping, which only a stored run may have."""
         if recipe._shards_optimizer_state(size) and not recipe.rules.before_0_10:
             raise RecipeError(
                 "each worker has the only copy of a part of the optimizer's state, so workers can't change",
@@ -62,7 +61,9 @@ class Elastic(Engine):
             )
         if recipe.early_stopping.metric is None:
             return super().prepare(recipe, size, data, log)
-        log(Unresolved(_NO_EARLY_STOPPING))
+        if not recipe.rules.before_0_10:
+            raise RecipeError(_NO_EARLY_STOPPING, "leave out [early_stopping], or --elastic")
+        log(DataLimit(_NO_EARLY_STOPPING))
         prepared = super().prepare(replace(recipe, early_stopping=EarlyStoppingSettings()), size, data, log)
         return prepared._replace(facts={**prepared.facts, "selection_warning": _NO_EARLY_STOPPING})
 

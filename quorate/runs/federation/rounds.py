@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 from torch import Tensor
 
 from quorate.core.checkpoint import Checkpoint
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import Expense
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
 from quorate.federated import Server
@@ -102,7 +102,7 @@ class Rounds:
         if score is None:
             return
         if score.problem:
-            warning = Unresolved(
+            warning = Expense(
                 f"the last model has no early-stopping metric, since {score.problem}. It is the result only if the"
                 " model before it was the best so far"
             )

@@ -11,6 +11,7 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.files import parse_toml, quote_path, read_text
 from quorate.core.release_rules import ReleaseRules
+from quorate.core.warning_kinds import DataLimit
 from quorate.runs.model.signature_file import read_signature
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
@@ -59,7 +60,7 @@ def inherit_settings(recipe: Recipe) -> Recipe:
 
 
 def check_continuation(recipe: Recipe, task: Task) -> Iterator[str]:
-    """Yield warnings on how a new run differs from the one whose weights it loads.
+    """Yield notes on how a new run differs from the one whose weights it loads.
 
     Raises:
         RecipeError: If the weights would get another meaning, or trained layers would be lost.
@@ -86,7 +87,7 @@ def check_continuation(recipe: Recipe, task: Task) -> Iterator[str]:
     fitted = json.loads(json.dumps(task._fitted()))
     for what, now in fitted.get(ENCODING, {}).items():
         if what not in known.get(ENCODING, {}):
-            yield f"`{parent}` has not stored its encoding of the {what}; its weights fit only the same data"
+            yield DataLimit(f"`{parent}` has not stored its encoding of the {what}; its weights fit only the same data")
         elif known[ENCODING][what] != now:
             _refuse(parent, f"another encoding of the {what}, which follows from the data")
     if known.get("columns") and fitted.get("columns"):

@@ -12,17 +12,16 @@ from typing import Any, Literal, NamedTuple
 
 from torch import Tensor
 
-from quorate.core.errors import DataError
-from quorate.core.log import Notice
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.errors import DataError, RecipeError
+from quorate.core.log import Notice, Problem
 from quorate.programs import require_trainable
 from quorate.runs import run_folder
-from quorate.runs.early_stopping import describe_selection
+from quorate.runs.early_stopping import describe_selection, require_effect
 from quorate.runs.loss_notes import describe_loss
-from quorate.runs.preparation.setting_checks import find_idle, refuse_unused, try_own_program
+from quorate.runs.preparation.setting_checks import find_idle, refuse_training_on_import, refuse_unused, try_own_program
 from quorate.runs.recipe.evaluation_interval import settle_evaluation_interval
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.self_check import AT_CLIENTS, Checked, Findings, run_self_check
+from quorate.runs.self_check import ANYWAY, AT_CLIENTS, Checked, Findings, run_self_check
 from quorate.runs.special_parameters import check_parameters
 from quorate.runs.validation import check_study
 from quorate.runs.workload import workload_for_recipe
@@ -117,7 +116,7 @@ def prepare_run(
         recipe = inherit_settings(recipe)
     with readable():
         training = load(recipe)
-    _try_codecs(recipe, report)
+    _try_codecs(recipe)
     _require_possible(recipe, size, training, role)
     _check_repeatable_samples(recipe, size, training, role, report)
     _check_continuation(recipe, training, role, report)
@@ -125,6 +124,8 @@ def prepare_run(
         _report_changing_epochs(recipe, role, report)
         recipe = recipe.with_steps(training, role.members)
         recipe = settle_evaluation_interval(recipe, training.task, role.members or training.size)
+    if _checks_settings(recipe, role):
+        require_effect(recipe)
     _report_notes(recipe, size, training, role, report)
 
     decisions: dict[str, Any] = {}
@@ -145,6 +146,8 @@ def prepare_run(
     if checked.is_changed:
         del training  # before the next one takes its memory
         training = load(checked.recipe)
+    if isinstance(role, Launcher) and _checks_settings(recipe, role) and recipe.self_check.enabled:
+        workload_for_recipe(recipe, size)._try_later_batches(checked.recipe, training)
     checked.findings.log(lambda note: report("self-check", note))
 
     facts = _collect_facts(training, role) | checked.findings.as_facts() | decisions
@@ -171,6 +174,11 @@ def _refuse_unused_settings(recipe: Recipe, size: int, role: Role) -> None:
         return
     members_change = isinstance(role, Launcher) and role.members is not None
     refuse_unused(recipe, size, members_change)
+    refuse_training_on_import(recipe)
+    if "attack" in recipe.tables:
+        from quorate.runs.preparation.exchange_checks import require_effective_attack
+
+        require_effective_attack(recipe, size)
     if "code" in recipe.tables or {"codec", "site_codec", "aggregator"} & set(recipe._changed_settings):
         from quorate.runs.preparation.exchange_checks import require_sound_exchange
 
@@ -190,8 +198,8 @@ def _check_idle_settings(recipe: Recipe, size: int, training: PreparedTask, role
 
 
 def _try_undeclared_program(recipe: Recipe, size: int, training: PreparedTask, role: Role, report: Report) -> bool:
-    """Warn of a mistake in a user's program without a `Plan`, and return whether the program was simulated."""
-    if not recipe._has_own_program or hasattr(recipe.program.func, "plan"):
+    """Refuse a user's program without a `Plan` that has a mistake, and return whether it was simulated."""
+    if not recipe._has_own_program or not recipe.self_check.enabled or hasattr(recipe.program.func, "plan"):
         return False
     if not isinstance(role, Launcher) or type(training) is not Training or not _checks_settings(recipe, role):
         return False
@@ -202,16 +210,16 @@ def _try_undeclared_program(recipe: Recipe, size: int, training: PreparedTask, r
         return False
     mistake = find_mistake(recipe, size, training)
     if mistake is not None:
-        report("settings", Unresolved(mistake))
+        raise RecipeError(mistake.problem, f"{mistake.remedy}; {ANYWAY}")
     return True
 
 
-def _try_codecs(recipe: Recipe, report: Report) -> None:
-    """Report or refuse common mistakes in the user's codecs."""
+def _try_codecs(recipe: Recipe) -> None:
+    """Refuse common mistakes in the user's codecs."""
     if "codec" in recipe._changed_settings:
         from quorate.runs.preparation.codec_trial import try_own_codecs
 
-        try_own_codecs(recipe.exchange, lambda note: report("settings", note), is_new=not recipe.rules.before_0_10)
+        try_own_codecs(recipe.exchange, is_new=not recipe.rules.before_0_10, must_repeat=recipe.self_check.enabled)
 
 
 def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: Role) -> None:
@@ -224,7 +232,7 @@ def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: R
 
 
 def _check_repeatable_samples(recipe: Recipe, size: int, training: PreparedTask, role: Role, report: Report) -> None:
-    """Refuse data with which audits or a redundancy code would accuse honest workers; warn if they only might."""
+    """Refuse data with which audits or a redundancy code would accuse honest workers; a `tolerance` accepts them."""
     if not isinstance(training, Training) or training.train.in_memory or isinstance(role, RemoteServer):
         return
     program = recipe.tables["program"]
@@ -238,11 +246,11 @@ def _check_repeatable_samples(recipe: Recipe, size: int, training: PreparedTask,
     except DataError as error:
         if compares_bits or not program.get("tolerance"):
             raise
-        warning = (
+        note = (
             "a sample differs when it is read again with the same seed, so an audit excludes an honest client if that"
             f" changes its update by more than the `tolerance` of {program['tolerance']:g}; {error.hint}"
         )
-        report("data", Unresolved(warning))
+        report("data", Notice(note))
 
 
 def _check_continuation(recipe: Recipe, training: PreparedTask, role: Role, report: Report) -> None:
@@ -252,7 +260,7 @@ def _check_continuation(recipe: Recipe, training: PreparedTask, role: Role, repo
         from quorate.runs.model.continuing import check_continuation
 
         for note in check_continuation(recipe, task):
-            report("model", Unresolved(note))
+            report("model", note if isinstance(note, Problem) else Notice(note))
 
 
 def _report_changing_epochs(recipe: Recipe, role: Launcher, report: Report) -> None:

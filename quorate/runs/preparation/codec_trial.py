@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from copy import deepcopy
 from typing import Any
 
@@ -12,30 +12,24 @@ from torch import Tensor
 from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.prng import Rand, StepContext
-from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.exchange.codecs import CollectiveCodec, describe_codec
 from quorate.exchange.codecs.chain import Chain
 from quorate.exchange.exchange import Exchange
+from quorate.runs.self_check import ANYWAY
 
 _ENTRIES = 1024
 
 
-def try_own_codecs(exchange: Exchange, warn: Callable[[WarningText], None], *, is_new: bool = True) -> None:
-    """Warn of the user's codecs that depend on hidden state, or whose messages are only assumed to be summable.
+def try_own_codecs(exchange: Exchange, *, is_new: bool = True, must_repeat: bool = True) -> None:
+    """Refuse the user's codecs that depend on hidden state, or whose messages are only assumed to be summable.
 
     Args:
         is_new: Whether the run has today's rules. One of an earlier release must be able to continue.
+        must_repeat: Whether an update must be encoded in the same way each time.
 
     Raises:
-        RecipeError: If a method is missing, `encode` does not return a head, side information and a state, or `decode`
-            depends on the last call of `encode`.
+        RecipeError: Also if a method is missing, or `encode` does not return a head, side information and a state.
     """
-    if exchange.properties._is_assumed and exchange.uses_all_reduce:
-        text = (
-            f"the messages of {exchange.codec} may be summed before decoding, which only trials support. Add"
-            " a method `wire` that returns `before` if that is right in all steps, or `replace(before, summable=False)`"
-        )
-        warn(Unresolved(text))
     for given in _list_own_codecs(exchange.codec):
         _require_methods(given)
         try:
@@ -44,18 +38,27 @@ def try_own_codecs(exchange: Exchange, warn: Callable[[WarningText], None], *, i
         except Exception:  # it may need the model's size; the run reports any other failure
             continue
         first, second = (_read_message(own, each) for each in encoded)
+        if not is_new:
+            continue
         if not all(map(torch.equal, first, second)):
-            text = (
-                f"{describe_codec(own)} encodes the same update in different ways, so the same seed may not give the"
-                " same model. Draw random numbers from `at.own.generator()`, and keep all state in `state`"
-            )
-            warn(Unresolved(text))
-        elif is_new and _decodes_from_attributes(own):
+            if must_repeat:
+                raise RecipeError(
+                    f"{describe_codec(own)} encodes the same update in different ways, so the same seed would not give"
+                    " the same model",
+                    f"draw random numbers from `at.own.generator()`, and keep all state in `state`; {ANYWAY}",
+                )
+        elif _decodes_from_attributes(own):
             raise RecipeError(
                 f"`decode` of {describe_codec(own)} depends on the last call of `encode`, so received messages would be"
                 " decoded wrongly",
                 "send all that `decode` needs as further tensors: return head, (scale,), state",
             )
+    if is_new and exchange.properties._is_assumed and exchange.uses_all_reduce:
+        raise RecipeError(
+            f"the codec {exchange.codec} does not say whether its messages may be summed before decoding",
+            "if that gives the sum of the decoded messages in all steps, add the method `def wire(self, before): return"
+            " before`; otherwise let it return `dataclasses.replace(before, summable=False)`",
+        )
 
 
 def _require_methods(codec: Any) -> None:

@@ -3,14 +3,14 @@
 Calls are seen by a profile function, not by wrappers. So the program receives the components themselves, and may reach
 them in any way: through the exchange's methods, through its attributes, or in an exchange of its own.
 
-A recipe is refused if the program ends without having applied a table of its exchange. Other unused tables, such as
-[learning_rate], get a warning. The exchange's methods apply these tables:
+A recipe is refused if the trial ends before the program has applied one of its tables; see `try_own_program` for the
+exceptions. The exchange's methods apply these tables:
 
 - `exchange(...)`: [[codec]], [aggregator], [[pre_aggregator]], [attack], [collective] and [sparse_collective].
 - `exchange.encode`: [[codec]]; without a codec, an [attack] with `knowledge = "own"`.
 - `exchange.combine`: [aggregator], [[pre_aggregator]], and any other [attack] on updates.
 
-The trial ends with a warning after 10,000 steps of all workers together, and sooner for a large model. It is skipped if
+The trial is given up after 10,000 steps of all workers together, and sooner for a large model. It is skipped if
 the workers have over 100 million parameters together. A `Plan` that declares `exchange_use` is checked even then.
 """
 

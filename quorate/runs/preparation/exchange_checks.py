@@ -38,6 +38,19 @@ def require_sound_exchange(recipe: Recipe, size: int, members_change: bool) -> N
         )
 
 
+def require_effective_attack(recipe: Recipe, size: int) -> None:
+    """Refuse a federation whose attackers would send honest updates, so that any defence would seem to work."""
+    exchange = recipe.exchange
+    if exchange.adversary is None or exchange.injects_at_aggregation or not recipe.plan(size).federated:
+        return
+    if getattr(exchange.adversary.attack, "needs_other_updates", False):
+        raise RecipeError(
+            f"the attack `{recipe.tables['attack']['name']}` needs the updates of other clients, but each client knows"
+            " only its own, and so would send an honest one",
+            'an attack that needs no others, such as name = "sign_flip" in [attack]; or leave out [attack]',
+        )
+
+
 def _require_error_feedback(recipe: Recipe, size: int, kind: str) -> None:
     """Refuse codecs that drop a part of each update for good, if the run could keep it."""
     tables = recipe.tables.get(kind)

@@ -2,7 +2,7 @@
 
 The program's first steps are simulated several times, and the committed states are compared.
 
-A program gets a warning if it skips or misnumbers commits, is not repeatable, reuses the argument of `all_reduce`, or
+A program is refused if it skips or misnumbers commits, is not repeatable, reuses the argument of `all_reduce`, or
 continues differently after `restore`. State that first changes in later steps is not covered. The trials are skipped if
 the parameters times the square of the number of workers exceed 100 million.
 """
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from quorate.core import global_generators
 from quorate.core.checkpoint import Checkpoint
+from quorate.core.errors import QuorateError
 from quorate.core.trees import Tree, flatten, map_tree
 from quorate.engines import NullRecorder
 from quorate.engines.simulator.simulator import Simulator
@@ -32,24 +33,38 @@ from quorate.training.trial_pass import isolate
 
 _SAVED = 2  # the commit from which the trial resumes
 _LAST = 4  # the commit that is compared
+_SAMPLES = 8  # of the batch that shows whether the task is repeatable
 _MOST_STEPS = 32  # ends a program that commits rarely or never
 _MOST_ENTRIES = 10**8  # if every worker gathers the updates of all
 
-_MISNUMBERED = (
-    "the program does not commit the steps 1, 2, 3 and so on, so checkpoints may be missing or wrong. Call"
-    " `node.commit(step + 1, ...)` after each step"
+
+class Mistake(NamedTuple):
+    """What is wrong with a program, and what to change."""
+
+    problem: str
+    remedy: str
+
+
+_MISNUMBERED = Mistake(
+    "the program does not commit the steps 1, 2, 3 and so on, so checkpoints may be missing or wrong",
+    "call `node.commit(step + 1, ...)` after each step",
 )
-_NOT_REPEATABLE = (
-    "two trials of the program with one seed gave different results. Draw random numbers from `training.rand`, and keep"
-    " no state in global variables"
+_NOT_REPEATABLE = Mistake(
+    "two trials of the program with one seed gave different results",
+    "draw random numbers from `training.rand`, and keep no state in global variables",
 )
-_REUSES_ARGUMENT = (
+_REUSES_ARGUMENT = Mistake(
     "the program uses a tensor after passing it to `all_reduce` or `exchange`, which may overwrite it, so real"
-    " processes give another result than a simulation. Pass `tensor.clone()`, and use the returned tensor"
+    " processes give another result than a simulation",
+    "pass `tensor.clone()`, and use the returned tensor",
 )
-_NOT_RESUMABLE = (
-    "a resumed trial of the program did not give the result of an uninterrupted one. Commit all state that changes, and"
-    " continue with the step and the states that `node.restore` returns"
+_NOT_RESUMABLE = Mistake(
+    "a resumed trial of the program did not give the result of an uninterrupted one",
+    "commit all state that changes, and continue with the step and the states that `node.restore` returns",
+)
+_WRITES_INITIAL = Mistake(
+    "the program has written to `training.initial()`, which all simulated workers share",
+    "use `training.initial().clone()`",
 )
 
 
@@ -131,12 +146,17 @@ def is_affordable(size: int, training: Training) -> bool:
     return size**2 * training.layout.numel <= _MOST_ENTRIES
 
 
-def find_mistake(recipe: Recipe, size: int, training: Training) -> str | None:
+def find_mistake(recipe: Recipe, size: int, training: Training) -> Mistake | None:
     """Return the first mistake that the trials show. The prepared task must be loaded again afterwards."""
+    initial = training.initial().clone()
     first = _simulate(recipe, size, training, 0)
+    if not torch.allclose(initial, training.initial(), rtol=0, atol=0, equal_nan=True):
+        return _WRITES_INITIAL
     if not first.is_numbered:
         return _MISNUMBERED
     if not first.is_complete:  # it is short, or the run reports its failure
+        return None
+    if not _has_repeatable_gradients(training):  # then all trials differ, whatever the program does
         return None
     if not first.agrees_with(_simulate(recipe, size, training, 1, overwrites=True)):
         if first.agrees_with(_simulate(recipe, size, training, 1)):
@@ -145,6 +165,16 @@ def find_mistake(recipe: Recipe, size: int, training: Training) -> str | None:
     if not first.agrees_with(_simulate(recipe, size, training, 0, earlier=first)):
         return _NOT_RESUMABLE
     return None
+
+
+def _has_repeatable_gradients(training: Training) -> bool:
+    """Return whether a batch has the same gradient twice; it has not if the data have a generator of their own."""
+    gradients = []
+    with warnings.catch_warnings(action="ignore"), suppress(QuorateError):
+        for _ in range(2):
+            with isolate(training.gradient.objective, 0):
+                gradients.append(training.gradient(training.initial(), training.batch(0, 0, _SAMPLES))[1].clone())
+    return not gradients or torch.equal(gradients[0], gradients[-1])
 
 
 def _simulate(

@@ -7,13 +7,17 @@ program's `Plan`. The tests verify the plans of built-in programs by a trial, an
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from pathlib import Path
 
+from quorate.core.errors import RecipeError
+from quorate.core.log import Notice
 from quorate.core.program_traits import get_traits
-from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.run_parts import Consequence
 from quorate.runs.recipe.used_settings import UnusedSetting
+from quorate.runs.self_check import ANYWAY
 from quorate.runs.workload import workload_for_recipe
+from quorate.tasks.script import training_on_import
 from quorate.training.prepared import PreparedTask
 
 _MOST_FACTORS = 100_000  # of a schedule, that are computed before a run
@@ -37,6 +41,20 @@ def refuse_unused(recipe: Recipe, size: int, members_change: bool = False) -> No
     for setting in recipe._find_unused_settings(size, members_change):
         if setting.consequence is not Consequence.NOTED:
             raise setting.make_error(recipe.tables["program"]["name"])
+
+
+def refuse_training_on_import(recipe: Recipe) -> None:
+    """Refuse a task's script that trains when it is imported, since the run could begin with its trained model."""
+    file = str(recipe.tables["task"].get("file"))
+    if not recipe.task_properties.imports_script or not file.endswith(".py") or not recipe.self_check.enabled:
+        return
+    path = recipe.folder / file
+    line = training_on_import(path if path.is_file() else Path(file))
+    if line is not None:
+        raise RecipeError(
+            f"`{file}` trains when it is imported, in line {line}",
+            f'put the training below `if __name__ == "__main__":`; {ANYWAY}',
+        )
 
 
 def find_idle(recipe: Recipe, size: int, training: PreparedTask) -> list[UnusedSetting]:
@@ -65,7 +83,7 @@ def try_own_program(
     size: int,
     training: PreparedTask,
     idle: Collection[UnusedSetting],
-    warn: Callable[[WarningText], None],
+    log: Callable[[str], None],
 ) -> bool:
     """Check that a user's program calls the components that the recipe sets.
 
@@ -76,7 +94,7 @@ def try_own_program(
         Whether the program was simulated, so that the task must be loaded again.
 
     Raises:
-        RecipeError: If the program ends without having applied a table of its exchange.
+        RecipeError: If the trial ends before the program has applied a table.
     """
     program = recipe.tables["program"]["name"]
     if not recipe._has_own_program:
@@ -96,5 +114,9 @@ def try_own_program(
         elif table in _CALLS and size > 1:
             unused = UnusedSetting(table, reason, Consequence.REFUSED, f"call {_CALLS[table]} in the program")
             raise unused.make_error(program)
-        warn(Unresolved(UnusedSetting(table, reason).describe()))
+        is_declared = uncalled.steps is not None and hasattr(recipe.program.func, "plan")
+        if recipe.self_check.enabled and not is_declared and (size > 1 or table not in _CALLS):
+            instead = "if the program does use it, write `enabled = false` in [self_check]"
+            raise UnusedSetting(table, reason, Consequence.REFUSED, instead).make_error(program)
+        log(Notice(UnusedSetting(table, reason).describe()))
     return True

@@ -4,7 +4,8 @@ With a fixed interval, ten times the data mean ten times as many evaluations, ea
 
 Between two evaluations, the workers therefore train on four times as many samples as an evaluation takes, but for at
 most an epoch, and at most a quarter of the run. With early stopping, the run is divided into three times `patience`
-intervals, if these are shorter. The interval is rounded up to a multiple of 50.
+intervals, if these are shorter. The interval is rounded up to a multiple of 50, unless early stopping would then
+get no evaluation before the last step.
 """
 
 from __future__ import annotations
@@ -38,7 +39,11 @@ def settle_evaluation_interval(recipe: Recipe, task: Any, trainers: int) -> Reci
     interval = record.evaluate  # its multiples meet the program's barriers, too
     if recipe.steps is not None and not recipe.rules.before_0_6:
         longest = recipe.steps / _count_fewest_evaluations(recipe)
-        if longest > interval:
+        if recipe.early_stopping.metric is not None and interval >= recipe.steps:
+            plan = recipe.plan(recipe.workers)
+            interval = plan.barrier if plan.evaluates_at_barriers else 1
+            interval *= max(1, int(longest / interval))
+        elif longest > interval:
             wanted = min(longest, _count_affordable_steps(recipe, task, trainers))
             interval *= max(1, ceil(wanted / interval))
     return replace(recipe, record=record.model_copy(update={"evaluate": interval}))

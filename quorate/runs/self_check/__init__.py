@@ -20,13 +20,15 @@ from torch import Tensor
 from quorate.core import units
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.memory import is_large
-from quorate.core.warning_kinds import Expense, SpeedLimit, Unresolved, WarningText
+from quorate.core.normalizer import unwrap_loss
+from quorate.core.warning_kinds import DataLimit, Expense, SpeedLimit, WarningText
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check.hidden_state import UntrainedOriginal
 from quorate.runs.self_check.paths import Path, list_paths, step_once
 from quorate.runs.self_check.samples import select_samples
 from quorate.runs.self_check.steps import Difference, PlainStep
 from quorate.runs.self_check.trial import ChangedParameter, Trial
+from quorate.tasks import own_loss
 from quorate.tasks.partitions.iid import iid
 from quorate.training.gradient import describe_exception
 from quorate.training.prepared import PreparedTask
@@ -47,7 +49,8 @@ _INSTEAD = {
 }
 _COUPLED = "the loss is not a mean over the samples, or its denominator is not known"
 _DECLARE = "if it is a weighted mean, declare the denominator: `loss.normalizer = lambda y: ...`"
-_ANYWAY = "to train like this anyway: `enabled = false` in [self_check]"
+_OF_EXAMPLE = "define the loss of one example: `loss.of_example = lambda output, y: ...`"
+ANYWAY = "to train like this anyway: `enabled = false` in [self_check]"
 
 
 class SelfCheckError(RecipeError):
@@ -122,7 +125,8 @@ def run_self_check(
         may_change: Whether the recipe may be changed. A client of a federation has to keep the server's.
 
     Raises:
-        SelfCheckError: If a path differs, and there is no plain one to take.
+        SelfCheckError: If a path differs, and there is no plain one to take; or if the loss depends on state that
+            is not the model's.
     """
     findings = Findings()
     if reason := _find_obstacle(recipe, size, training):
@@ -141,7 +145,10 @@ def run_self_check(
     except Exception as error:  # if the task is at fault, the first step raises it again, with its place
         findings.notes.append(f"nothing was compared with plain PyTorch: {_error_text(error)}")
         return Checked(recipe, findings)
-    findings.warnings += trial.warnings
+    for found in trial.outside_state:
+        if not recipe.rules.before_0_10:
+            raise SelfCheckError(found.problem, f"{found.remedy}; {ANYWAY}")
+        findings.warnings.append(DataLimit(f"{found.problem}; {found.remedy}"))
     comparison = _Comparison(trial, plain, findings, may_change)
     while (avoided := comparison.run(checked, size, simulated)) is not None:
         plain_paths = (*checked.self_check.plain, avoided)
@@ -273,20 +280,29 @@ class _Comparison:
         return None
 
     def _accept_or_refuse(self, path: Path, found: Difference) -> None:
-        """Warn if a path's difference is due to a loss that couples samples and is tolerated.
-
-        Otherwise `SelfCheckError` is raised.
-        """
-        is_coupled = path.is_split and (path.always_coupled or self._is_coupled(path))
-        if is_coupled and path.coupled:
-            warning = Unresolved(f"{_describe_difference(path, found)}: {_COUPLED}, and {path.coupled}; {_DECLARE}")
-            self.findings.warnings += [] if warning in self.findings.warnings else [warning]
+        """Raise `SelfCheckError` for a path that differs, unless DP-SGD defines it so, or a stored run has begun so."""
+        difference = _describe_difference(path, found)
+        if not path.is_split or not (path.always_coupled or self._is_coupled(path)):
+            raise SelfCheckError(difference, "; ".join(filter(None, [path.hint, ANYWAY])))
+        if path.always_coupled and self._has_loss_of_example(path):
+            self._add_note(f"{path.coupled}, so a step differs from one on the loss of the whole batch")
             return
-        if is_coupled:
-            raise SelfCheckError(
-                f"{_describe_difference(path, found)}: {_COUPLED}", f"{path.hint}; {_DECLARE}; {_ANYWAY}"
-            )
-        raise SelfCheckError(_describe_difference(path, found), "; ".join(filter(None, [path.hint, _ANYWAY])))
+        problem = f"{difference}: {_COUPLED}"
+        if path.coupled:
+            problem += f", and {path.coupled}"
+        remedy = _OF_EXAMPLE if path.always_coupled else _DECLARE
+        if not path.coupled or not self.trial.task.rules.before_0_10:
+            raise SelfCheckError(problem, "; ".join(filter(None, [path.hint, remedy, ANYWAY])))
+        warning = DataLimit(f"{problem}; {remedy}")
+        if warning not in self.findings.warnings:
+            self.findings.warnings.append(warning)
+
+    def _has_loss_of_example(self, path: Path) -> bool:
+        """Return whether the loss of one example is declared, or is a known mean, such as that over its tokens."""
+        task = self.trial.task
+        if hasattr(task.loss, "of_example") or task.tokens or unwrap_loss(task.loss):
+            return True
+        return task.loss is own_loss and not self._is_coupled(path)
 
     @cached_property
     def _is_random(self) -> bool:

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.training.gradient import Objective, TaskError
 from quorate.training.saved_state import SavedAttributes
 
@@ -20,8 +19,15 @@ class UntrainedOriginal(TaskError):
     """Raised if the loss depends on the user's original module, while the run trains a copy of it."""
 
 
-def check_parameters(loss: Tensor, objective: Objective, make_model: Any) -> list[WarningText]:
-    """Return warnings about the parameters of a loss that are not the model's.
+class OutsideState(NamedTuple):
+    """Something outside the model's parameters and buffers on which the loss depends, and what to change."""
+
+    problem: str
+    remedy: str
+
+
+def check_parameters(loss: Tensor, objective: Objective, make_model: Any) -> list[OutsideState]:
+    """Describe the parameters of a loss that are not the model's.
 
     Args:
         loss: The value of the objective, with its graph.
@@ -42,16 +48,17 @@ def check_parameters(loss: Tensor, objective: Objective, make_model: Any) -> lis
     advice = "to train it, make it a part of the model; otherwise call `requires_grad_(False)` on it"
     if name := _find_name(objective.loss, others):
         return [
-            Unresolved(
+            OutsideState(
                 f"the loss has the parameter `{name}`, which Quorate's optimizers train along with the model, and an"
-                f" optimizer of `model.parameters()` does not; {advice}"
+                f" optimizer of `model.parameters()` does not",
+                advice,
             )
         ]
     return [
-        Unresolved(
+        OutsideState(
             f"the loss depends on a parameter of shape {tuple(each.shape)} that is not among"
-            " `model.parameters()`, and is"
-            f" not trained; {advice}"
+            " `model.parameters()`, and is not trained",
+            advice,
         )
         for each in others[:1]
     ]
@@ -85,10 +92,11 @@ def find_changed(before: Mapping[str, Any], objective: Objective) -> list[str]:
     return [(prefix + name).rstrip(".") for prefix, saved in before.items() for name in saved.list_changed()]
 
 
-def describe_state(names: list[str]) -> WarningText:
-    """Return the warning about attributes that carry state from one forward pass to the next."""
-    return Unresolved(
+def describe_state(names: list[str]) -> OutsideState:
+    """Describe attributes that carry state from one forward pass to the next."""
+    return OutsideState(
         f"the forward pass changes {', '.join(f'`{each}`' for each in names[:3])}, and the next loss depends on that."
         " All simulated workers share such an attribute, and no checkpoint holds it, so that the result can differ from"
-        " a plain loop's; make it a buffer, with `register_buffer`"
+        " a plain loop's",
+        "make it a buffer, with `register_buffer`",
     )

@@ -36,8 +36,8 @@ class Path:
         is_split: Whether it computes parts of the batch separately, and so draws other random numbers.
         parts: The number of parts of the batch for which it computes separate losses.
         is_included: Whether a later path includes it. It is then computed only to find the cause of a difference.
-        coupled: A description of what the run trains if the loss is not a mean over samples; "" if such a loss is
-            refused.
+        coupled: A description of what the run trains if the loss is not a mean over samples; "" if not even a
+            stored run may have such a loss.
         always_coupled: Whether any difference is attributed to the loss, which this path defines in its own way.
         hint: What to change if it differs.
     """

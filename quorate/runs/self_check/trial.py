@@ -16,7 +16,6 @@ from torch.jit import ScriptModule
 
 from quorate.core.layout import Layout
 from quorate.core.memory import is_large, release_freed_memory
-from quorate.core.warning_kinds import WarningText
 from quorate.runs.self_check import hidden_state
 from quorate.runs.self_check.isolation import IndependentSamples
 from quorate.runs.self_check.steps import PlainStep, project
@@ -67,7 +66,7 @@ class Trial:
         momentum = {} if optimizer is None or optimizer.plain else {"momentum": 0.5}  # of no effect in a first step
         self.optimizer = Optimizer("sgd", {"lr": self.lr, "weight_decay": self.decay, **momentum})
         """An optimizer that takes the same path through the code as the run's."""
-        self.warnings = list[WarningText]()
+        self.outside_state = list[hidden_state.OutsideState]()
         """What the first plain step has shown about state that is not the model's."""
 
     @property
@@ -138,7 +137,7 @@ class Trial:
 
         Args:
             perturbed: Add errors of the size of rounding to the output of each layer.
-            is_first: Also look for parameters and state that are not the model's, and set `warnings`.
+            is_first: Also look for parameters and state that are not the model's, and set `outside_state`.
 
         Raises:
             UntrainedOriginal: If the loss depends on the module of which the model is a copy.
@@ -172,7 +171,7 @@ class Trial:
                     loss = objective(*self.samples.take(self.batch.indices, self.rand))
                 require_finite(loss.item())
                 if is_first:
-                    self.warnings = hidden_state.check_parameters(loss, objective, self.task.model)
+                    self.outside_state = hidden_state.check_parameters(loss, objective, self.task.model)
                 kept = hidden_state.find_changed(attributes, objective) if is_first else []
                 loss.backward()
             finally:
@@ -192,7 +191,7 @@ class Trial:
         dtypes = {each.dtype for each in named.values() if each.is_floating_point() or each.is_complex()}
         epsilon = max(torch.finfo(each).eps for each in dtypes)
         if kept and self._forward_is_stateful():
-            self.warnings.append(hidden_state.describe_state(kept))
+            self.outside_state.append(hidden_state.describe_state(kept))
         return PlainStep(loss.item(), before, gradients, self.lr, self.decay, epsilon)
 
     def _forward_is_stateful(self) -> bool:

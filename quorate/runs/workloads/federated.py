@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, ClassVar
 
+import torch
 from rich.text import Text
 from torch import Tensor
 
@@ -14,7 +16,6 @@ from quorate.core import checkpoint
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import quote_path
 from quorate.core.torchrun import under_torchrun
-from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.engines import Recorder
 from quorate.federated.client import make_client
 from quorate.federated.failures import describe_errors
@@ -34,8 +35,6 @@ from quorate.runs.workloads.replicated import Replicated
 from quorate.training.gradient import Batch
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
-
-_TRIED_SIZES = 32  # of batches, the smallest first
 
 
 class Federated(Replicated):
@@ -68,7 +67,7 @@ class Federated(Replicated):
 
     def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
         assert isinstance(training, Training)
-        on_rate = [("warning", each) for each in check_zero_rate(recipe, training)]
+        on_rate = [("settings", each) for each in check_zero_rate(recipe, training)]
         return [*on_rate, *description.collect_warnings(recipe, training)]
 
     def describe_expected_effects(self, recipe: Recipe, training: PreparedTask) -> list[str]:
@@ -106,14 +105,14 @@ class Federated(Replicated):
         is_evaluated(recipe, clients, is_simulated=True)  # tries the model on one sample, as a run does first
         ShortFederations(recipe, size, training, trains=True).run(1)
 
-    def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> list[WarningText]:
-        """Try one batch of each size that any client has, since not all clients are in the first round."""
+    def _try_later_batches(self, recipe: Recipe, training: PreparedTask) -> None:
+        """Refuse a model that fails on a client's short last batch, since the run would go on without that client."""
         assert isinstance(training, Training)
         plan = recipe.plan(recipe.workers)
-        if training.own_code is not None or plan.replicated_data or not plan.trains:
-            return []
+        if training.own_code is not None or plan.replicated_data or not plan.trains or training.task.train.absent:
+            return
         if recipe.privacy.example_clip_norm is not None:  # DP-SGD computes single examples
-            return []
+            return
         clients = make_client(
             recipe.program, training, recipe.attacked(recipe.exchange, recipe.workers), recipe.workers
         )
@@ -123,14 +122,19 @@ class Federated(Replicated):
             local = clients.local(client, 0, training.shards[client], {})
             for batch in local.work(training.initial(), epochs=1).batches:
                 batches.setdefault(batch.size, (client, batch))
-        for size in sorted(batches)[:_TRIED_SIZES]:
-            client, batch = batches[size]
-            try:
-                with training.gradient.isolate(training.initial()):
-                    training.gradient(training.initial(), batch)
-            except QuorateError as error:
-                return [Unresolved(f"client {client} will fail in its batch of size {size}: {error.problem}")]
-        return []
+        if len(batches) < 2:
+            return
+        client, short = batches[min(batches)]
+        problem = _find_failure(training, short)
+        if problem is None:
+            return
+        repeated = short.indices[torch.arange(max(batches)) % len(short.indices)]
+        if _find_failure(training, short._replace(indices=repeated, size=len(repeated))) is None:
+            raise RecipeError(
+                f"client {client} would fail in each round, in its batch of size {short.size}: {problem}",
+                "let the model and the loss take batches of any size, or choose another `batch` in [program]; to train"
+                " without that client: `enabled = false` in [self_check]",
+            )
 
     def _explain_idle_settings(self, recipe: Recipe, training: PreparedTask) -> dict[str, str]:
         """Add the settings for messages that the algorithm does not send, and those that it declares idle."""
@@ -140,6 +144,9 @@ class Federated(Replicated):
             idle |= dict.fromkeys(keys, "with `clients = 0`, no baseline is trained")
         if recipe.program.keywords.get("cohort") == recipe.workers:
             idle["program.over_selection"] = "the cohort has all clients already"
+        least = recipe.privacy.min_clients
+        if recipe.privacy.secure_aggregation and recipe.program.keywords.get("quorum", least) < least:
+            idle["program.quorum"] = f"with secure aggregation, a round needs `min_clients = {least}` updates"
         algorithm = recipe.program.keywords.get("algorithm")
         if algorithm is None:
             return idle
@@ -242,3 +249,13 @@ def _describe_failures(where: Path) -> list[str]:
 
 def _describe_epsilons(facts: Mapping[str, Any]) -> list[str]:
     return scope_of_result((facts.get("result") or {}).get("metrics") or {})
+
+
+def _find_failure(training: Training, batch: Batch) -> str | None:
+    """Return why the gradient of a batch can't be computed at the initial parameters; None if it can."""
+    try:
+        with warnings.catch_warnings(action="ignore"), training.gradient.isolate(training.initial()):
+            training.gradient(training.initial(), batch)
+    except QuorateError as error:
+        return error.problem
+    return None

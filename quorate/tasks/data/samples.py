@@ -38,7 +38,7 @@ from quorate.core.errors import DataError
 from quorate.core.global_generators import preserve_rng_state
 from quorate.core.model_draws import preserve_others
 from quorate.core.prng import Rand
-from quorate.core.warning_kinds import SpeedLimit, Unresolved, issue_warning
+from quorate.core.warning_kinds import SpeedLimit, issue_warning
 from quorate.tasks.common.split_options import get_split_options
 from quorate.tasks.data import CompactData, Data, to_device
 from quorate.tasks.data.rows import TARGETS as TARGETS
@@ -472,7 +472,7 @@ def _convert_source(given: Any, what: str) -> Data:
         given, weights = _resolve_sampler(given, what)
         if makes_batches and not takes_lists:  # `collate` is for each item
             if isinstance(given, IterableDataset) or _batch_length(_peek_first_item(given, collate)) is not None:
-                given, collate = _unbatch_items(map(collate, _materialize_items(given, what)), what), default_collate
+                given, collate = _unbatch_items(map(collate, _materialize_items(given, what))), default_collate
             else:
                 collate = partial(_convert_and_collate, collate)
     if type(given) is TensorDataset and collate in (default_collate, default_convert) and len(given.tensors) <= 2:
@@ -552,25 +552,17 @@ def _batch_length(item: Any) -> int | None:
     return lengths.pop() if len(lengths) == 1 else None
 
 
-def _unbatch_items(items: Iterable[Any], what: str) -> list[Any]:
+def _unbatch_items(items: Iterable[Any]) -> list[Any]:
     """Return the individual samples of a loader with `batch_size=None`, whose items may already be batches."""
-    samples, most = list[Any](), 1
+    samples = list[Any]()
     for item in items:
         length = _batch_length(item)
-        most = max(most, length or 1)
         if length is None:
             samples.append(item)
         elif isinstance(item, Mapping):
             samples += [dict(zip(item, row, strict=True)) for row in zip(*item.values(), strict=True)]
         else:
             samples += zip(*item, strict=True) if isinstance(item, tuple | list) else item
-    if most > 1:
-        issue_warning(
-            Unresolved(
-                f"the items of `{what}` are taken as batches, of up to {most} samples: its loader has batch_size=None"
-            ),
-            stacklevel=3,
-        )
     return samples
 
 

@@ -25,7 +25,7 @@ from quorate.core.memory import announce_use
 from quorate.core.precision import HALF_DTYPES
 from quorate.core.registry import short
 from quorate.core.torch_internals import is_within_func_transform
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.warning_kinds import DataLimit, issue_warning
 from quorate.tasks.language.generation_config import describe_unused
 from quorate.tasks.language.generation_paths import (
     GenerationPath,
@@ -89,7 +89,7 @@ class PretrainedModel(LanguageModel):
         length: the sequence length in tokens, which must fit the model's context.
         held: the parts of the model to load on this machine; None: all.
         quantize: the format of the frozen linear layers, if it has adapters.
-        may_drop_encoder: whether the decoder of an encoder-decoder is trained alone, as in runs begun before 0.10.
+        allows_partial_load: whether an encoder is dropped and missing weights are random, as in runs begun before 0.10.
 
     Raises:
         RecipeError: if it can't be loaded.
@@ -102,7 +102,7 @@ class PretrainedModel(LanguageModel):
         lora: Lora | None,
         held: Held | None = None,
         quantize: Quantization = "none",
-        may_drop_encoder: bool = False,
+        allows_partial_load: bool = False,
     ) -> None:
         """Load a causal model (or its `held` part) and its tokenizer, with optional quantization and LoRA."""
         with loading_pretrained(name) as transformers, announce_use(is_trained=lora is None):
@@ -124,7 +124,7 @@ class PretrainedModel(LanguageModel):
         own, generation_config = load_tokenizer(name), getattr(model, "generation_config", None)
         super().__init__(Pretrained(own, generation_config, config), context)
         self._held, self._checkpoint, self._has_adapters = held, checkpoint, lora is not None
-        self._may_drop_encoder = may_drop_encoder
+        self._allows_partial_load = allows_partial_load
         self.model: Any = model
         if lora is not None:
             try:
@@ -147,7 +147,7 @@ class PretrainedModel(LanguageModel):
             )
         path = measure(self.model, partial(choose_path, self.model, self._name, self._length))
         if self._checkpoint is not None:
-            _check_weights(self._name, self._checkpoint, self._has_adapters, self._may_drop_encoder)
+            _check_weights(self._name, self._checkpoint, self._has_adapters, self._allows_partial_load)
         return path
 
     def assume_packing(self) -> None:
@@ -345,26 +345,30 @@ def _refuse_adapters(name: str, checkpoint: Checkpoint) -> None:
         )
 
 
-def _check_weights(name: str, checkpoint: Checkpoint, has_adapters: bool, may_drop_encoder: bool) -> None:
-    """Warn if the checkpoint lacks weights of the loaded model.
+def _check_weights(name: str, checkpoint: Checkpoint, has_adapters: bool, allows_partial_load: bool) -> None:
+    """Check that the checkpoint has the weights of the loaded model, and no others.
 
     Raises:
-        RecipeError: if weights are missing that would stay random, an encoder was dropped, or the files hold adapters.
+        RecipeError: if weights are missing, an encoder was dropped, or the files hold adapters.
     """
     _refuse_adapters(name, checkpoint)
-    if checkpoint.has_encoder and not may_drop_encoder:
+    resave = (
+        f'name the folder that `AutoModelForCausalLM.from_pretrained("{name}").save_pretrained(folder)` writes, with'
+        " the tokenizer in it"
+    )
+    if checkpoint.has_encoder and not allows_partial_load:
         raise RecipeError(
             f"`{name}` is an encoder-decoder, of which only the decoder would be loaded and trained",
-            "choose a causal model; to train the decoder alone, name the folder that"
-            f' `AutoModelForCausalLM.from_pretrained("{name}").save_pretrained(folder)` writes,'
-            " with the tokenizer in it",
+            f"choose a causal model; to train the decoder alone, {resave}",
         )
     if checkpoint.missing:
         count, first = len(checkpoint.missing), checkpoint.missing[0]
         problem = f"`{name}` lacks {count} weights of a causal model, such as `{first}`"
         if has_adapters:
-            raise RecipeError(f"{problem}, which would stay random", "leave out [task.lora], so that they are trained")
-        issue_warning(Unresolved(f"{problem}, which are initialized randomly"), stacklevel=2)
+            raise RecipeError(f"{problem}, which would stay random", "choose a checkpoint that has all weights")
+        if not allows_partial_load:
+            raise RecipeError(problem, f"choose a checkpoint that has all weights; to begin with random ones, {resave}")
+        issue_warning(DataLimit(f"{problem}, which are initialized randomly"), stacklevel=2)
 
 
 def _with_adapters(model: nn.Module, lora: Lora) -> nn.Module:

@@ -11,7 +11,7 @@ from typing import Any
 
 from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.log import log_to_stderr
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.warning_kinds import DataLimit, issue_warning
 from quorate.tasks.common.signature import PRETRAINED, get_stored_model
 from quorate.tasks.models.digests import digest_files, digest_value
 from quorate.tasks.models.identity import IGNORE, VARIABLE, BaseIdentity
@@ -233,7 +233,7 @@ def _describe_place(name: str, place: str, *, is_unchecked: bool) -> None:
     """Say which model is used, if it can't be compared with the run's or is not where the recipe's name suggests."""
     if is_unchecked:
         why = "this run has no digest of its base model, like all runs before version 0.4"
-        issue_warning(Unresolved(f"{why}: `{place}` is used unchecked"), stacklevel=3)
+        issue_warning(DataLimit(f"{why}: `{place}` is used unchecked"), stacklevel=3)
     elif os.environ.get(VARIABLE):
         _log_once(f"the base model is `{place}`, as {VARIABLE} says, in place of the recipe's `{name}`")
     elif place != name and os.path.isdir(name):

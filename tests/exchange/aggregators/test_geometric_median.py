@@ -8,8 +8,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.core.errors import QuorateWarning
 from quorate.core.layout import Layout
+from quorate.core.log import print_once
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.aggregation import PreAggregatedRule
 from quorate.exchange.aggregators.geometric_median import geometric_median
@@ -130,8 +130,9 @@ def test_exchange_takes_the_median_of_each_tensor_on_request(per_tensor, sizes, 
     torch.testing.assert_close(combined, torch.cat([slow_median(part, 300) for part in updates.split(sizes, dim=1)]))
 
 
-def test_a_median_per_tensor_warns_if_the_tensors_are_unknown():
+def test_a_median_per_tensor_says_if_the_tensors_are_unknown(capsys):
+    print_once.cache_clear()
     updates = torch.tensor([[0.0, 0.0], [1.0, 1.0], [5.0, 5.0]])
-    with pytest.warns(QuorateWarning, match="one median of 2 entries"):
-        found = geometric_median(updates, f=1, per_tensor=True)
+    found = geometric_median(updates, f=1, per_tensor=True)
+    assert "one median of 2 entries" in capsys.readouterr().err
     torch.testing.assert_close(found, updates[1])

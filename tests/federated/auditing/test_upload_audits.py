@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,7 +11,6 @@ import pytest
 import torch
 
 from quorate.core.errors import RecipeError, RunError
-from quorate.core.log import Problem
 from quorate.core.prng import Rand, StepContext
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.federated import InMemoryReply
@@ -25,6 +25,7 @@ from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from quorate.runs import run as runs
 from quorate.runs.federation.checks.description import describe_expected_effects, describe_federation
 from quorate.runs.open_run import build_program
+from quorate.runs.preparation.exchange_checks import require_effective_attack
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks import Data, Task
 from quorate.training.training import Training
@@ -130,13 +131,13 @@ def test_a_message_may_have_fewer_entries_than_the_model_has_running_statistics(
 @pytest.mark.parametrize(
     "name", ["alie", "best_alie", "equivocate", "mimic", "min_max", "min_sum", "slow_drip", "ipm", "sign_flip"]
 )
-def test_a_warning_names_an_attack_that_leaves_the_updates_unchanged(name):
+def test_an_attack_that_leaves_the_updates_unchanged_is_refused(name):
     recipe, update = make_recipe(**attack(name)), torch.linspace(-1, 2, 8)
     sent = recipe.adversary(SIZE).forge_update(
         update.clone(), StepContext(0, FORGER, SIZE, Rand(0)), recipe.exchange.aggregator
     )
-    warnings = [each for each in collect_notes(recipe) if isinstance(each, Problem) and name in each]
-    assert len(warnings) == torch.equal(sent, update)
+    with pytest.raises(RecipeError, match=name) if torch.equal(sent, update) else nullcontext():
+        require_effective_attack(recipe, SIZE)
 
 
 def scale_update(words):

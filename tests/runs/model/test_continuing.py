@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 import quorate
-from quorate.core.errors import DataError, QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.core.errors import DataError, QuorateError, RecipeError, RunError
 from tests.engines.federation_lab import create_identities
 from tests.runs.device_runs import FEDERATED, federate, make_recipe
 from tests.runs.model.samples import TABLE, train, write_table
@@ -65,14 +65,14 @@ def test_personal_layers_are_not_dropped(tmp_path):
 
 
 @pytest.mark.slow
-def test_unfrozen_layers_stay_and_another_base_is_refused(tmp_path):
+def test_unfrozen_layers_stay_and_another_base_is_refused(tmp_path, capsys):
     write_table(tmp_path)
     base = tiny(tmp_path / "base", "llama")
     task = {"name": "language_model", "file": "t.csv", "column": "dose", "length": 8, "model": str(base), "lora": {}}
     first = train(tmp_path, "first", task | {"quantize": "nf4"}, unfreeze={"*.lm_head.weight": 1})
     torch.testing.assert_close(dict(first.model.state_dict()), first.parameters)
-    with pytest.warns(QuorateWarning, match="was trained with quantize = 'nf4'"):
-        second = train(tmp_path, "second", task | {"weights": str(first.folder)}, lr=1e-12)
+    second = train(tmp_path, "second", task | {"weights": str(first.folder)}, lr=1e-12)
+    assert "was trained with quantize = 'nf4'" in " ".join(capsys.readouterr().err.split())
     torch.testing.assert_close(load_file(second.export(tmp_path / "m.safetensors")), first.parameters)
     (base / "config.json").write_text(
         json.dumps(json.loads((base / "config.json").read_text()) | {"rms_norm_eps": 0.1})

@@ -36,11 +36,12 @@ class WithoutState(Noisy):
         return x, ()
 
 
-@pytest.mark.parametrize(("source", "count"), [("run", 0), ("torch", 1), ("numpy", 1)])
-def test_global_random_numbers_get_a_warning(source, count):
-    notes = []
-    try_own_codecs(Exchange(Noisy(source)), notes.append)
-    assert len(notes) == count
+@pytest.mark.parametrize("source", ["torch", "numpy"])
+def test_global_random_numbers_are_refused_unless_the_check_is_off(source):
+    try_own_codecs(Exchange(Noisy("run")))
+    with pytest.raises(RecipeError, match="encodes the same update in different ways"):
+        try_own_codecs(Exchange(Noisy(source)))
+    try_own_codecs(Exchange(Noisy(source)), must_repeat=False)
 
 
 @pytest.mark.integration
@@ -64,8 +65,8 @@ class Remembering(Plain):
 def test_decoding_from_attributes_is_refused_and_trials_leave_the_codec_unchanged():
     codec = Remembering()
     with pytest.raises(RecipeError, match="depends on the last call of `encode`"):
-        try_own_codecs(Exchange(codec), print)
-    try_own_codecs(Exchange(codec), print, is_new=False)
+        try_own_codecs(Exchange(codec))
+    try_own_codecs(Exchange(codec), is_new=False)
     assert vars(codec) == {}
 
 
@@ -77,16 +78,16 @@ def test_a_decoder_that_draws_noise_and_overwrites_its_message_is_not_refused():
         def decode(self, head, side, like, at):
             return head * side[0].mul_(2) + torch.rand(len(head))
 
-    try_own_codecs(Exchange(Dithering()), print)
+    try_own_codecs(Exchange(Dithering()))
 
 
-def test_an_assumed_sum_gets_a_warning():
+def test_an_assumed_sum_is_refused_unless_the_run_is_stored():
     class Undeclared(Noisy):
         wire = Plain.wire
 
-    notes = []
-    try_own_codecs(Exchange(Undeclared()), notes.append)
-    assert "only trials support" in notes[0]
+    with pytest.raises(RecipeError, match="does not say whether its messages may be summed"):
+        try_own_codecs(Exchange(Undeclared()))
+    try_own_codecs(Exchange(Undeclared()), is_new=False)
 
 
 def test_a_missing_method_is_named():
@@ -94,4 +95,4 @@ def test_a_missing_method_is_named():
         pass
 
     with pytest.raises(RecipeError, match="has no method `encode`"):
-        try_own_codecs(Exchange(Empty()), print)
+        try_own_codecs(Exchange(Empty()))

@@ -6,6 +6,7 @@ import torch
 from quorate.core.checkpoint import Checkpoint
 from quorate.runs.recorder import restore_rank_state
 from tests.commands import call, write_recipe
+from tests.runs.preparation.jittered_task import TASK
 
 
 async def descend(node, training, exchange, *, steps: int, mistake: str):
@@ -23,7 +24,7 @@ async def descend(node, training, exchange, *, steps: int, mistake: str):
     return parameters
 
 
-WARNINGS = {
+ERRORS = {
     "none": None,
     "parameters": "a resumed trial",
     "momentum": "a resumed trial",
@@ -35,13 +36,21 @@ WARNINGS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mistake", WARNINGS)
+@pytest.mark.parametrize("mistake", ERRORS)
 def test_check_names_the_mistake(mistake, tmp_path, monkeypatch, capsys):
     program = {"name": f"{__name__}:descend", "steps": 8, "mistake": mistake}
     recipe = write_recipe(tmp_path, {"workers": 3, "program": program, "optimizer": None})
-    assert call(monkeypatch, "check", recipe) == 0
+    assert call(monkeypatch, "check", recipe) == (mistake != "none")
     printed = " ".join("".join(capsys.readouterr()).split())
-    assert {text for text in WARNINGS.values() if text and text in printed} == {WARNINGS[mistake]} - {None}
+    assert {text for text in ERRORS.values() if text and text in printed} == {ERRORS[mistake]} - {None}
+
+
+@pytest.mark.integration
+def test_data_with_their_own_generator_are_no_mistake_of_the_program(tmp_path, monkeypatch):
+    (tmp_path / "jittered.py").write_text(TASK)
+    program = {"name": f"{__name__}:descend", "steps": 8, "mistake": "none"}
+    recipe = write_recipe(tmp_path, {"task": {"name": "jittered.py:task"}, "program": program, "optimizer": None})
+    assert call(monkeypatch, "check", recipe) == 0
 
 
 def test_an_empty_state_is_restored():

@@ -5,32 +5,10 @@ from __future__ import annotations
 import pytest
 
 from quorate.core.errors import DataError
-from quorate.core.log import Problem
+from quorate.core.log import Notice
 from quorate.runs import run, run_folder
 from quorate.runs.recipe.recipe import parse
-
-TASK = """
-import torch
-
-from quorate.tasks import Task
-
-
-class Jittered(torch.utils.data.Dataset):
-    def __init__(self, jitter):
-        self.generator = torch.Generator().manual_seed(0)
-        self.x = torch.randn(48, 4, generator=self.generator)
-        self.jitter = jitter
-
-    def __len__(self):
-        return len(self.x)
-
-    def __getitem__(self, index):
-        return self.x[index] + self.jitter * torch.randn(4, generator=self.generator), (self.x[index, 0] > 0).long()
-
-
-def task():
-    return Task(lambda: torch.nn.Linear(4, 2), torch.nn.functional.cross_entropy, Jittered(0.001), Jittered(0), {})
-"""
+from tests.runs.preparation.jittered_task import TASK
 
 
 def simulate(folder, tolerance, **options):
@@ -48,8 +26,8 @@ def test_audits_that_compare_bits_are_refused(tmp_path):
 
 
 @pytest.mark.integration
-def test_audits_with_a_tolerance_warn_and_exclude_nobody_within_it(tmp_path):
+def test_audits_with_a_tolerance_say_so_and_exclude_nobody_within_it(tmp_path):
     notes = []
     result = simulate(tmp_path, tolerance=0.2, log=notes.append)
     assert (result["steps"], result["excluded"]) == (2, [])
-    assert any(isinstance(each, Problem) and "more than the `tolerance` of 0.2" in each for each in notes)
+    assert any(isinstance(each, Notice) and "more than the `tolerance` of 0.2" in each for each in notes)

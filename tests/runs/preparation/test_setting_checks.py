@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 from pydantic import create_model
 
@@ -10,7 +12,7 @@ from quorate.core.settings import TrainingSettings
 from quorate.runs import preparation
 from quorate.runs.engines import create_engine
 from quorate.runs.preparation import component_trial
-from quorate.runs.preparation.setting_checks import refuse_unused
+from quorate.runs.preparation.setting_checks import refuse_training_on_import, refuse_unused
 from quorate.runs.recipe.recipe import SETTINGS
 from quorate.runs.recipe.run_parts import RunOutline
 from quorate.runs.recipe.schema import OF_PROGRAM, PARTS
@@ -33,9 +35,10 @@ from quorate.core.prng import StepContext
 
 
 async def train(node, training, exchange, *, steps: int, way: str, first: int = 0):
-    parameters = training.initial()
-    state = exchange.init(parameters)
-    for step in range(steps):
+    initial = training.initial()
+    start, shared, own = node.restore({"parameters": initial}, {"codec": exchange.init(initial)})
+    parameters, state = shared["parameters"], own.get("codec", {})
+    for step in range(start, steps):
         loss, gradient = await node.compute(training.gradient, parameters, training.batch(node.rank, step, 8))
         at = StepContext(step, node.rank, node.size, training.rand)
         if way == "encodes":
@@ -49,7 +52,7 @@ async def train(node, training, exchange, *, steps: int, way: str, first: int = 
         else:
             gradient = await node.all_reduce(gradient, 1 / node.size)
         parameters = parameters - 0.1 * gradient
-        node.commit(step + 1, loss, {"parameters": parameters}, {})
+        node.commit(step + 1, loss, {"parameters": parameters}, {"codec": state})
     return parameters
 """
 
@@ -204,7 +207,20 @@ def test_users_program_may_apply_tables_in_any_way(way, settings, tmp_path):
 
 
 @pytest.mark.integration
-def test_trial_that_is_given_up_only_warns(tmp_path, monkeypatch):
+def test_trial_that_is_given_up_is_refused_unless_the_check_is_off(tmp_path, monkeypatch):
     monkeypatch.setattr(component_trial, "_MOST_COMMITS", 40)
-    (note,) = list_notes(build_own_recipe(tmp_path, "calls", MEDIAN | {"program.first": 19}))
+    settings = MEDIAN | {"program.first": 19}
+    with pytest.raises(RecipeError, match="in its first 10 steps"):
+        list_notes(build_own_recipe(tmp_path, "calls", settings))
+    (note,) = list_notes(build_own_recipe(tmp_path, "calls", settings | {"self_check.enabled": False}))
     assert "in its first 10 steps" in note
+
+
+@pytest.mark.parametrize(("guard", "trains"), [("for _ in range(2):", True), ('if __name__ == "__main__":', False)])
+def test_script_that_trains_when_it_is_imported_is_refused_before_that(guard, trains, tmp_path):
+    script = tmp_path / "own.py"
+    script.write_text(f"import torch\n\ndef step():\n    loss.backward()\n\n{guard}\n    loss.backward()\n")
+    recipe = build_recipe(make_plain_tables("local_sgd"), {"task": {"name": "script", "file": str(script)}})
+    for start in (summary, list_notes) if trains else (refuse_training_on_import,):
+        with pytest.raises(RecipeError, match="trains when it is imported, in line 6") if trains else nullcontext():
+            start(recipe)

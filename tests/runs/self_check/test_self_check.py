@@ -3,6 +3,8 @@
 import copy
 import json
 import random
+from contextlib import nullcontext
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -12,6 +14,7 @@ from torch.nn import functional
 
 import quorate
 from quorate.core.errors import QuorateWarning
+from quorate.core.release_rules import RULES_OF_0_9
 from quorate.runs.recipe.given import build_recipe
 from quorate.runs.report import additions, run_record
 from quorate.runs.self_check import SelfCheckError, run_self_check
@@ -23,6 +26,7 @@ GENERATOR = torch.Generator().manual_seed(0)
 X, Y = torch.randn(16, 6, generator=GENERATOR), torch.randint(3, (16,), generator=GENERATOR)
 SYNCHRONOUS = {"name": "synchronous_sgd", "steps": 3, "batch": "full"}
 FEDERATED = {"name": "federated", "rounds": 1, "batch": 8}
+PRIVATE = {"program": FEDERATED, "privacy": {"example_clip_norm": 1.0}}
 PIPELINE = {"name": "pipeline", "steps": 1, "batch": 8, "micro_batches": 2}
 
 
@@ -91,12 +95,27 @@ def test_a_loss_that_couples_samples_is_computed_on_the_whole_batch(tmp_path):
 
 
 @pytest.mark.integration
-def test_sample_coupling_loss_warns_with_several_workers_or_dp_sgd():
-    (warning,) = check(make_task(loss=coupled_loss), 2).findings.warnings
-    assert "each worker computes the loss of its own samples" in warning
-    private = {"program": FEDERATED, "privacy": {"example_clip_norm": 1.0}}
-    (warning,) = check(make_task(loss=coupled_loss), 2, **private).findings.warnings
-    assert "DP-SGD averages the losses of single examples" in warning
+@pytest.mark.parametrize(
+    ("tables", "words"),
+    [({}, "each worker computes the loss of its own samples"), (PRIVATE, "DP-SGD averages the losses of single")],
+)
+def test_sample_coupling_loss_is_refused_with_several_workers_or_dp_sgd_unless_the_run_is_stored(tables, words):
+    with pytest.raises(SelfCheckError, match=words):
+        check(make_task(loss=coupled_loss), 2, **tables)
+    recipe = build_recipe(make_task(loss=coupled_loss), make_tables(workers=2, **tables))
+    stored = replace(recipe, run_rules=RULES_OF_0_9)
+    (warning,) = run_self_check(stored, 2, stored.training(2, None), simulated=True).findings.warnings
+    assert words in warning
+
+
+@pytest.mark.integration
+def test_dp_sgd_takes_a_known_or_declared_loss_of_one_example():
+    def declared(output, y):
+        return coupled_loss(output, y)
+
+    declared.of_example = coupled_loss
+    for loss in (declared, nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 9.0])), nn.CrossEntropyLoss(ignore_index=1)):
+        assert not check(make_task(loss=loss), 2, **PRIVATE).findings.warnings
 
 
 @pytest.mark.integration
@@ -297,10 +316,10 @@ class Perceptual(nn.Module):
 @pytest.mark.integration
 def test_parameters_that_are_not_the_models_are_named_unless_they_are_frozen():
     loss = Perceptual()
-    (warning,) = check(make_task(loss=loss)).findings.warnings
-    assert "the loss has the parameter `features.weight`" in warning
-    (warning,) = check(make_task(loss=loss.forward)).findings.warnings
-    assert "not among `model.parameters()`, and is not trained" in warning
+    with pytest.raises(SelfCheckError, match=r"the loss has the parameter `features\.weight`"):
+        check(make_task(loss=loss))
+    with pytest.raises(SelfCheckError, match=r"not among `model\.parameters\(\)`, and is not trained"):
+        check(make_task(loss=loss.forward))
     assert not check(make_task(loss=loss.requires_grad_(False))).findings.warnings
 
 
@@ -323,10 +342,9 @@ def test_an_attribute_is_named_if_the_next_loss_depends_on_it(kind):
             self.state += 1
             return output * self.state if kind == "counter" else output
 
-    warnings = check(make_task(Stateful)).findings.warnings
-    assert ["changes `state`, and the next loss depends" in each for each in warnings] == [True] * (
-        kind != "statistics"
-    )
+    refusal = pytest.raises(SelfCheckError, match="changes `state`, and the next loss depends")
+    with nullcontext() if kind == "statistics" else refusal:
+        check(make_task(Stateful))
 
 
 @pytest.mark.integration
@@ -360,13 +378,14 @@ def test_an_evaluation_leaves_the_mode_of_a_loss_alone():
 @pytest.mark.integration
 @pytest.mark.parametrize("classes", [2, 4])
 @pytest.mark.parametrize(("workers", "accumulate"), [(1, 4), (2, 1)])
-def test_a_loss_that_balances_the_classes_of_its_batch_is_named_and_not_refused(classes, workers, accumulate):
+def test_a_loss_that_balances_the_classes_of_its_batch_is_named(classes, workers, accumulate):
     def loss(output, y):
         return torch.stack([(output[y == each] - each).square().mean() for each in y.unique()]).mean()
 
     task = make_task(loss=loss, data=Data(X, torch.arange(16) % classes))
-    (warning,) = check(task, workers, training={"accumulate": accumulate}).findings.warnings
-    assert "the loss is not a mean over the samples" in warning
+    words = "the loss is not a mean over the samples"
+    with pytest.raises(SelfCheckError, match=words) if workers > 1 else nullcontext():
+        assert words in check(task, workers, training={"accumulate": accumulate}).findings.warnings[0]
 
 
 def test_an_initialisation_by_the_first_batch_is_named():
@@ -381,7 +400,8 @@ def test_an_initialisation_by_the_first_batch_is_named():
                 self.is_ready = True
             return self.mlp(x - self.shift)
 
-    assert "changes `is_ready`" in check(make_task(Centered)).findings.warnings[0]
+    with pytest.raises(SelfCheckError, match="changes `is_ready`"):
+        check(make_task(Centered))
 
 
 def test_the_loss_receives_all_outputs_of_a_model_in_every_call(tmp_path):

@@ -22,7 +22,7 @@ from torch.utils.data import (
     default_collate,
 )
 
-from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.core.registry import attribute
 from quorate.tasks import Data, Task, accuracy, accuracy_of_probabilities
@@ -380,8 +380,7 @@ def test_a_loader_gives_the_samples_that_torch_takes(own, chosen):
 
 
 def test_batches_that_a_data_set_makes_are_divided():
-    with pytest.warns(QuorateWarning, match="items of `train` are taken as batches, of up to 8 samples"):
-        samples = convert_to_data(DataLoader(Streamed(), batch_size=None), "train")
+    samples = convert_to_data(DataLoader(Streamed(), batch_size=None), "train")
     assert len(samples) == len(X)
     x, y = samples.take(torch.tensor([9, 2]), Rand(0))
     assert torch.equal(x, X[[9, 2]])

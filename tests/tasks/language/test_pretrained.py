@@ -3,10 +3,10 @@ from dataclasses import replace
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 import quorate
-from quorate.core.errors import RecipeError, RunError
+from quorate.core.errors import QuorateWarning, RecipeError, RunError
 from quorate.runs import final_model
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
 from quorate.tasks.language.rows import Cache, Part
@@ -117,6 +117,18 @@ def test_a_run_begins_without_a_pass_over_many_sequences(tmp_path, monkeypatch):
     assert sizes[0] == 2
 
 
+@pytest.mark.integration
+def test_a_checkpoint_that_lacks_weights_is_refused_unless_the_run_is_stored(tmp_path):
+    folder = tiny(tmp_path / "model", "llama")
+    weights = load_file(folder / "model.safetensors")
+    del weights["model.norm.weight"]
+    save_file(weights, folder / "model.safetensors", {"format": "pt"})
+    with pytest.raises(RecipeError, match="lacks 1 weights"):
+        _ = PretrainedModel(str(folder), 8, None)._path
+    with pytest.warns(QuorateWarning, match="initialized randomly"):
+        assert PretrainedModel(str(folder), 8, None, allows_partial_load=True)._path
+
+
 @pytest.mark.slow
 def test_an_encoder_decoder_is_refused_until_its_decoder_is_saved_alone(tmp_path):
     transformers = pytest.importorskip("transformers")
@@ -127,7 +139,7 @@ def test_an_encoder_decoder_is_refused_until_its_decoder_is_saved_alone(tmp_path
     with pytest.raises(RecipeError, match="is an encoder-decoder"):
         _ = PretrainedModel(folder, 8, None)._path
     with warnings.catch_warnings(action="ignore"):  # of the decoder's embeddings, which only the encoder has stored
-        assert PretrainedModel(folder, 8, None, may_drop_encoder=True)._path
+        assert PretrainedModel(folder, 8, None, allows_partial_load=True)._path
         transformers.AutoModelForCausalLM.from_pretrained(folder).save_pretrained(tmp_path / "decoder")
     transformers.AutoTokenizer.from_pretrained(folder).save_pretrained(tmp_path / "decoder")
     assert PretrainedModel(str(tmp_path / "decoder"), 8, None)._path

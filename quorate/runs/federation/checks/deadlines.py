@@ -7,7 +7,6 @@ from math import inf
 from quorate.core import units
 from quorate.core.prng import Rand
 from quorate.core.registry import settings
-from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.federated.algorithms import Algorithm
 from quorate.federated.cost_model import transfer_seconds
 from quorate.federated.private_updates import find_privacy
@@ -19,8 +18,8 @@ _BYTES = 4  # of a parameter
 _BUFFER = 'add them to a later round with `late = "buffer"` in [program], or '
 
 
-def describe_late_clients(recipe: Recipe, training: Training) -> WarningText | None:
-    """Return a warning about clients whose replies would always miss the deadline; None if there are none."""
+def describe_late_clients(recipe: Recipe, training: Training) -> str | None:
+    """Return a sentence on clients whose replies would always miss the deadline; None if there are none."""
     program, size = recipe.program.keywords, recipe.workers
     deadline = program.get("deadline", DAY)
     if deadline >= DAY or program.get("late") == "buffer" or "late" not in settings(recipe.program.func):
@@ -44,7 +43,7 @@ def describe_late_clients(recipe: Recipe, training: Training) -> WarningText | N
     whom = f"client {late[0]} needs {longest}" if one else f"{len(late)} of {size} clients need up to {longest}"
     privacy = find_privacy(recipe.exchange)
     per_round = privacy is not None and privacy.protocol is not None and privacy.protocol.per_round
-    return Unresolved(
+    return (
         f"{whom} for a round, but `deadline` is {units.seconds(deadline)}: {'its' if one else 'their'} updates"
         f" come too late; {'' if per_round else _BUFFER}raise `deadline`"
     )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quorate.core.log import Problem
-from quorate.core.warning_kinds import Expense, Unresolved, WarningText
+from quorate.core.log import Notice, Problem
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.exchange.codecs.identity import Identity
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.federated.round_settings import least_samples
@@ -45,7 +45,7 @@ def collect_warnings(recipe: Recipe, training: Training) -> list[tuple[str, str]
     real, _ = predict_private_defaults(recipe)
     lines += describe_scope(real, training) + describe_proofs(recipe, training)
     if late := describe_late_clients(recipe, training):
-        lines.append(("warning", late))
+        lines.append(("late clients", late))
     return lines
 
 
@@ -63,14 +63,14 @@ def describe_expected_effects(recipe: Recipe, training: Training) -> list[str]:
     is_personal = getattr(recipe.program.keywords.get("algorithm"), "has_personal_models", False)
     if is_personal and recipe.early_stopping.metric is not None:
         found.append(
-            Unresolved("[early_stopping] selects the global model only: personal models are those of the last round")
+            Notice("[early_stopping] selects the global model only: personal models are those of the last round")
         )
     if training.own_code is not None:
         found.append(
             "random numbers in the task's own code follow from the seed only in a simulation; real clients draw secret"
             f" ones, as privacy noise needs, so their results vary unless they set {REPEATABLE}=1"
         )
-    found += _describe_encoded_statistics(recipe, training) + _describe_idle_attack(recipe)
+    found += _describe_encoded_statistics(recipe, training)
     return [*found, *describe_fallback(recipe), *collect_privacy_warnings(recipe, training)]
 
 
@@ -87,35 +87,12 @@ def _describe_encoded_statistics(recipe: Recipe, training: Training) -> list[str
     ]
 
 
-def _describe_idle_attack(recipe: Recipe) -> list[str]:
-    """Return a warning if the attackers send honest updates, so that a defence would seem to miss or withstand them."""
-    exchange = recipe.exchange
-    if exchange.adversary is None or exchange.injects_at_aggregation:
-        return []
-    if not getattr(exchange.adversary.attack, "needs_other_updates", False):
-        return []
-    name = recipe.tables["attack"]["name"]
-    return [
-        Unresolved(
-            f'the attack `{name}` needs the updates of other clients, so with `knowledge = "own"` its clients send'
-            " honest updates; an attack such as `sign_flip` or `label_flip` needs no others"
-        )
-    ]
-
-
 def describe_weak_settings(recipe: Recipe) -> list[WarningText]:
     """Return warnings on secure aggregation settings that do less than one may expect, for `check` and the server."""
-    privacy, quorum = recipe.privacy, recipe.program.keywords.get("quorum", 1)
+    privacy = recipe.privacy
     if not privacy.secure_aggregation:
         return []
     found: list[WarningText] = []
-    if 1 < quorum < privacy.min_clients:
-        found.append(
-            Unresolved(
-                f"`quorum = {quorum}` has no effect: with secure aggregation, a round needs `min_clients = "
-                f"{privacy.min_clients}` updates"
-            )
-        )
     if privacy.members is None and find_proofs(recipe.exchange) is not None:
         found.append(
             Expense(

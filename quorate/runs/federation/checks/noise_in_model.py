@@ -13,7 +13,8 @@ from __future__ import annotations
 import math
 
 from quorate.core.errors import RecipeError
-from quorate.core.warning_kinds import DataLimit, Unresolved
+from quorate.core.log import Notice
+from quorate.core.warning_kinds import DataLimit
 from quorate.federated.local import plain_lr
 from quorate.federated.private_updates import batch_size_and_steps
 from quorate.privacy.differential.accounting import Release, epsilon, noise_for
@@ -31,7 +32,9 @@ _LEAST_NOISE = 0.01  # noise multiplier that is worth accounting for as a remedy
 
 
 def effects_of_noise(recipe: Recipe, training: Training) -> list[str]:
-    """Describe how each kind of noise in [privacy] affects the model; as a `Problem` if it drowns the updates.
+    """Describe how each kind of noise in [privacy] affects the model; as a `Notice` if it drowns the updates.
+
+    The note is a warning if no setting could prevent that.
 
     Args:
         training: the prepared task. If it lacks the clients' data, as on a federation's server, example-level noise is
@@ -73,7 +76,7 @@ def _describe_client_noise(recipe: Recipe, training: Training) -> str:
     less = settings.noise_multiplier / ratio
     if less > _LEAST_NOISE and (cost := epsilon(expected_releases(recipe, less), settings.delta)) <= limit:
         remedy = f"`noise_multiplier = {less:.2g}`, with an epsilon of {cost:.2g}, or {remedy}"
-    return Unresolved(f"{text}; {remedy}, would make up for it")
+    return Notice(f"{text}; {remedy}, would make up for it")
 
 
 def _describe_example_noise(recipe: Recipe, training: Training) -> str:
@@ -88,7 +91,7 @@ def _describe_example_noise(recipe: Recipe, training: Training) -> str:
     if ratio <= _LONG_FOR_EXAMPLES:
         return text
     more = ratio / _LONG_FOR_EXAMPLES
-    return Unresolved(
+    return Notice(
         f"{text}; about {_format_two_digits(samples * more)} examples per client, in batches of"
         f" {_format_two_digits(batch * more)}, or a"
         " model with fewer trained parameters, would make up for it",

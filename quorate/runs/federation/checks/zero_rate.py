@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from quorate.core.errors import RecipeError
-from quorate.core.warning_kinds import Unresolved, WarningText
+from quorate.core.log import Notice
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.training import Training
 
 _HINT = 'to score a model without changing it, write name = "evaluation" in [program], and leave out [optimizer]'
 
 
-def check_zero_rate(recipe: Recipe, training: Training) -> list[WarningText]:
-    """Return a warning if a new run's clients or server have a learning rate of 0.
+def check_zero_rate(recipe: Recipe, training: Training) -> list[Notice]:
+    """Return a note if a new run's clients or server have a learning rate of 0.
 
     Raises:
         RecipeError: If the model would change all the same.
@@ -25,5 +25,5 @@ def check_zero_rate(recipe: Recipe, training: Training) -> list[WarningText]:
                 " would be those of another model",
                 f"{_HINT}; to adapt only the statistics, lr = 1e-30",
             )
-        return [Unresolved(f"with lr = 0 in [{table}], rounds train nothing, and only test rows are scored; {_HINT}")]
+        return [Notice(f"with lr = 0 in [{table}], rounds train nothing, and only test rows are scored; {_HINT}")]
     return []

@@ -42,13 +42,13 @@ SECURE = "secure_aggregation = true"
 @pytest.mark.parametrize(
     ("program", "privacy", "said"),
     [
-        ("quorum = 2", SECURE, "`quorum = 2` has no effect"),
+        ("quorum = 2", SECURE, None),
         ("quorum = 2", f"{SECURE}\nmin_clients = 2", "each of these clients can compute the other's"),
         ("quorum = 3", SECURE, None),
         ("quorum = 2", "", None),
     ],
 )
-def test_settings_that_protect_less_or_do_nothing_are_named(program, privacy, said):
+def test_settings_that_protect_less_are_named(program, privacy, said):
     found = describe_weak_settings(recipe(program, privacy))
     assert [said in each for each in found] == ([] if said is None else [True])
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from quorate.core.log import Problem
+from quorate.core.log import Notice, Problem
 from quorate.runs.federation.checks.noise_in_model import effects_of_noise
 from quorate.runs.recipe.recipe import resolve
 
@@ -44,14 +44,15 @@ def test_client_level_privacy_with_three_clients_suggests_dp_sgd():
     assert "`example_clip_norm = 1.0`" in text
 
 
-def test_suggested_noise_and_client_count_remove_the_warning():
+def test_suggested_noise_and_client_count_remove_the_notice():
     text = effect(60, {"clip_norm": 1.0, "noise_multiplier": 30.0})
+    assert isinstance(text, Notice)
     less, epsilon, clients = re.search(
         r"multiplier = ([\d.]+)`, with an epsilon of ([\d.]+), or about (\d+)", text
     ).groups()
-    assert not isinstance(effect(60, {"clip_norm": 1.0, "noise_multiplier": 0.9 * float(less)}), Problem)
+    assert not isinstance(effect(60, {"clip_norm": 1.0, "noise_multiplier": 0.9 * float(less)}), Notice | Problem)
     assert float(epsilon) < 10
-    assert not isinstance(effect(int(clients), {"clip_norm": 1.0, "noise_multiplier": 30.0}), Problem)
+    assert not isinstance(effect(int(clients), {"clip_norm": 1.0, "noise_multiplier": 30.0}), Notice | Problem)
 
 
 def test_clients_with_few_examples_are_told_how_many_they_need():
