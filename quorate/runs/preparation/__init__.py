@@ -18,7 +18,7 @@ from quorate.programs import require_trainable
 from quorate.runs import run_folder
 from quorate.runs.early_stopping import describe_selection, require_effect
 from quorate.runs.loss_notes import describe_loss
-from quorate.runs.preparation.setting_checks import find_idle, refuse_training_on_import, refuse_unused, try_own_program
+from quorate.runs.preparation.setting_checks import find_idle, refuse_unused, try_own_program
 from quorate.runs.recipe.evaluation_interval import settle_evaluation_interval
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import ANYWAY, AT_CLIENTS, Checked, Findings, run_self_check
@@ -174,7 +174,6 @@ def _refuse_unused_settings(recipe: Recipe, size: int, role: Role) -> None:
         return
     members_change = isinstance(role, Launcher) and role.members is not None
     refuse_unused(recipe, size, members_change)
-    refuse_training_on_import(recipe)
     if "attack" in recipe.tables:
         from quorate.runs.preparation.exchange_checks import require_effective_attack
 

@@ -33,7 +33,7 @@ _CALLS = {
 
 
 def refuse_unused(recipe: Recipe, size: int, members_change: bool = False) -> None:
-    """Refuse a new run with a setting that its program can't use; no task is loaded.
+    """Refuse a new run with a setting that its program can't use, or a script that trains on import; no task is loaded.
 
     Raises:
         RecipeError: With the setting, the reason, and what to type instead.
@@ -41,9 +41,10 @@ def refuse_unused(recipe: Recipe, size: int, members_change: bool = False) -> No
     for setting in recipe._find_unused_settings(size, members_change):
         if setting.consequence is not Consequence.NOTED:
             raise setting.make_error(recipe.tables["program"]["name"])
+    _refuse_training_on_import(recipe)
 
 
-def refuse_training_on_import(recipe: Recipe) -> None:
+def _refuse_training_on_import(recipe: Recipe) -> None:
     """Refuse a task's script that trains when it is imported, since the run could begin with its trained model."""
     file = str(recipe.tables["task"].get("file"))
     if not recipe.task_properties.imports_script or not file.endswith(".py") or not recipe.self_check.enabled:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 from pydantic import create_model
@@ -12,7 +13,7 @@ from quorate.core.settings import TrainingSettings
 from quorate.runs import preparation
 from quorate.runs.engines import create_engine
 from quorate.runs.preparation import component_trial
-from quorate.runs.preparation.setting_checks import refuse_training_on_import, refuse_unused
+from quorate.runs.preparation.setting_checks import refuse_unused
 from quorate.runs.recipe.recipe import SETTINGS
 from quorate.runs.recipe.run_parts import RunOutline
 from quorate.runs.recipe.schema import OF_PROGRAM, PARTS
@@ -221,6 +222,6 @@ def test_script_that_trains_when_it_is_imported_is_refused_before_that(guard, tr
     script = tmp_path / "own.py"
     script.write_text(f"import torch\n\ndef step():\n    loss.backward()\n\n{guard}\n    loss.backward()\n")
     recipe = build_recipe(make_plain_tables("local_sgd"), {"task": {"name": "script", "file": str(script)}})
-    for start in (summary, list_notes) if trains else (refuse_training_on_import,):
+    for start in (summary, list_notes) if trains else (partial(refuse_unused, size=4),):
         with pytest.raises(RecipeError, match="trains when it is imported, in line 6") if trains else nullcontext():
             start(recipe)

@@ -266,8 +266,8 @@ def test_hard_example_mining_is_named_although_the_halves_agree_by_chance():
         return losses.topk(max(1, len(y) // 2)).values.mean()
 
     data = Data(X[:8], torch.tensor([-9.0, -8, -2, -1, 1, 2, 8, 9]))
-    (warning,) = check(make_task(loss=mine, data=data), 2).findings.warnings
-    assert "each worker computes the loss of its own samples" in warning
+    with pytest.raises(SelfCheckError, match="each worker computes the loss of its own samples"):
+        check(make_task(loss=mine, data=data), 2)
 
 
 SCRIPT = """
