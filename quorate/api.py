@@ -16,6 +16,7 @@ from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Never
 
+from quorate.core.doubts import parse_doubts
 from quorate.core.errors import RecipeError
 from quorate.core.own_inputs import protect_inputs, require_expendable
 from quorate.runs import run_folder
@@ -227,11 +228,18 @@ def _split_experiment_options(seeds: int, given: Mapping[str, Any]) -> tuple[Opt
     return chosen, rest, rest.pop("metric", None)
 
 
-def load(folder: Path | str) -> Run:
+def load(folder: Path | str, *, accept: Sequence[str] = ()) -> Run:
     """Load a run from its run folder.
+
+    Args:
+        accept: The doubts that don't stop `model`, `predict` and `export`. About the inputs: "scale", numbers far from
+            the training's; "categories", common unknown ones; "shape", another shape. About the model: "code" and
+            "data", if those of the task have changed; "unfinished", if the training or the fit has not reached its end;
+            "global", if the clients have kept some layers to themselves.
 
     Raises:
         RunError: if the folder holds no run.
+        RecipeError: if `accept` has an unknown value.
 
     Example:
         >>> run = quorate.simulate("first_run", workers=2, steps=10, out="trained")
@@ -239,7 +247,7 @@ def load(folder: Path | str) -> Run:
         True
     """
     run_folder.read(Path(folder))
-    return Run(Path(folder))
+    return Run(Path(folder), _accept=parse_doubts(accept))
 
 
 def resume(

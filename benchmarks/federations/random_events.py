@@ -29,6 +29,7 @@ from typing import Any
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch is imported: processes are forked
 
 from benchmarks.support.figures import figure, run
+from quorate.core.doubts import accepting
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import final_model, run_folder
@@ -224,7 +225,8 @@ class World:
 
 def export(folder: Path, where: Path) -> None:
     """Write the newest model of a run."""
-    final_model.to_safetensors(final_model.load(folder), where)
+    with accepting(["unfinished"]):
+        final_model.to_safetensors(final_model.load(folder), where)
 
 
 def free_port() -> int:

@@ -24,7 +24,7 @@ from quorate.analyses.used_files import is_unchanged
 from quorate.attacks import Attack
 from quorate.attacks.backdoor import Backdoor
 from quorate.core import registry
-from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.errors import DataError, QuorateError, RecipeError, RunError
 from quorate.core.warning_kinds import SpeedLimit, issue_warning
 from quorate.exchange.aggregators import configured_f, is_robust, max_byzantine
 from quorate.runs import final_model, run_folder
@@ -201,7 +201,10 @@ def _read_outcome(recipe: Recipe, folder: Path, data: Path | None) -> Outcome:
     outcome = _build_outcome(result["loss"], result["metrics"])
     adversary = recipe.adversary(recipe.workers)
     if adversary is not None and isinstance(adversary.attack, Backdoor):
-        final = final_model.load(folder, data)
+        try:
+            final = final_model.load(folder, data)
+        except DataError as error:  # such as when the clients keep some layers to themselves
+            return {"failed": f"the backdoor's success can't be measured: {error.problem}"[:300]}
         x, y = final_model.test_data(final)
         outputs = final_model.outputs(final, adversary.attack.add_trigger(x))
         outcome["triggered"] = adversary.attack.success(outputs, y)

@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli.federation_identity import Folder, require_installed
-from quorate.cli.options import Data, Json, Proxy, err_console
+from quorate.cli.options import Accept, Data, Json, Proxy, err_console
 from quorate.cli.predict import print_csv
 from quorate.core.errors import DataError, RunError
 from quorate.core.files import to_json
 from quorate.core.log import format_log_line
 from quorate.core.terminal import escape_controls
-from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.serving.prediction_protocols import PredictionProtocol
 
 if TYPE_CHECKING:
@@ -106,6 +105,7 @@ def predict(
             ),
         ),
     ] = False,
+    accept: Accept = None,
 ) -> None:
     """Take part in a private prediction: client 0 learns the classes of its inputs, and nobody else learns anything.
 
@@ -193,7 +193,7 @@ def _load_offer(model: Path, data: Path | None, share_columns: bool) -> Offer:
     from quorate.tasks.tabular.prediction import TableReader
 
     final = final_model.load(model, data)
-    offer = simulation.offer(final)
+    offer = simulation.offer(final, _log)
     if share_columns:
         return replace(offer, schema=table_schema.describe_table(final.task))
     if final.task.read_rows is not None:
@@ -203,7 +203,7 @@ def _load_offer(model: Path, data: Path | None, share_columns: bool) -> Offer:
         )
         if isinstance(final.task.read_rows, TableReader):
             text += "; with --share-columns, the client learns the encoding and can give its table"
-        issue_warning(Unresolved(text))
+        err_console.print(f"note: {text}", markup=False, soft_wrap=True)
     return offer
 
 

@@ -11,7 +11,7 @@ import typer
 
 from quorate.cli.declarations import Command
 from quorate.cli.devices import Device, Threads, set_up_device
-from quorate.cli.options import RunFolder, err_console
+from quorate.cli.options import Accept, RunFolder, err_console
 from quorate.cli.precision import Precision, PrecisionOption
 from quorate.cli.predict import Whose
 from quorate.core.errors import RecipeError
@@ -62,6 +62,7 @@ def generate(
     device: Device = None,
     threads: Threads = None,
     precision: PrecisionOption = Precision.FLOAT32,
+    accept: Accept = None,
 ) -> None:
     """Generate text with a run's language model: each prompt and its continuation, or with --chat only the answers."""
     from quorate.serving.endpoint.access import read_key

@@ -11,6 +11,7 @@ import typer
 
 from quorate.cli.completion import complete_cluster, complete_recipe, complete_tracker
 from quorate.cli.elapsed_time import elapsed_seconds
+from quorate.core.doubts import Doubt, accepting
 from quorate.core.files import quote_path, to_json
 from quorate.core.log import print_event
 from quorate.runs.console import TextConsole
@@ -56,6 +57,23 @@ Data = Annotated[
     Path | None,
     typer.Option(
         envvar="QUORATE_DATA", callback=_note_replaced_data, help="Folder of data sets, for tasks that read files."
+    ),
+]
+
+
+def _accept_for_command(context: typer.Context, doubts: list[Doubt] | None) -> list[Doubt] | None:
+    """Accept the doubts until the command ends."""
+    context.with_resource(accepting(doubts or ()))
+    return doubts
+
+
+Accept = Annotated[
+    list[Doubt] | None,
+    typer.Option(
+        callback=_accept_for_command,
+        metavar="DOUBT",
+        help=f"Use the model despite a doubt that an error has named: {', '.join(Doubt)}. May be repeated.",
+        show_default=False,
     ),
 ]
 Machines = Annotated[

@@ -10,7 +10,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from quorate.cli.declarations import Command
-from quorate.cli.options import Data, Json, RunFolder, err_console, out_console
+from quorate.cli.options import Accept, Data, Json, RunFolder, err_console, out_console
 from quorate.core import units
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.files import to_json
@@ -44,6 +44,7 @@ def place(
     ] = True,
     data: Data = None,
     as_json: Json = False,
+    accept: Accept = None,
 ) -> None:
     """Split a run's model across device, edge and cloud, and write the plan to the run folder."""
     if objective not in _OBJECTIVES:

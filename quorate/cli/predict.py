@@ -11,7 +11,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.extensions import extension
-from quorate.cli.options import Data, Machines, RunFolder, err_console, out_console
+from quorate.cli.options import Accept, Data, Machines, RunFolder, err_console, out_console
 from quorate.core.errors import RunError
 from quorate.core.files import quote_path, to_json
 from quorate.core.terminal import escape_controls
@@ -81,6 +81,7 @@ def predict(
     ] = None,
     device: Device = None,
     threads: Threads = None,
+    accept: Accept = None,
 ) -> None:
     """Predict with a run's model. Prints one line per input to standard output, and metrics to standard error.
 
@@ -202,6 +203,7 @@ def export(
             min=0, help="For a run of scripts with a server: the step of an earlier model.", show_default=False
         ),
     ] = None,
+    accept: Accept = None,
 ) -> None:
     """Export a run's model to a file: its named tensors, or a program that runs without Quorate.
 

@@ -14,7 +14,7 @@ import typer
 from quorate.cli.declarations import Command
 from quorate.cli.devices import Device, Threads, set_up_device
 from quorate.cli.federation_identity import require_installed
-from quorate.cli.options import AllowHost, Data, RunFolder, err_console, is_interactive, out_console
+from quorate.cli.options import Accept, AllowHost, Data, RunFolder, err_console, is_interactive, out_console
 from quorate.cli.precision import Precision, PrecisionOption
 from quorate.core.errors import RecipeError
 from quorate.core.terminal import escape_line
@@ -150,6 +150,7 @@ def serve(
     device: Device = None,
     threads: Threads = None,
     precision: PrecisionOption = Precision.FLOAT32,
+    accept: Accept = None,
 ) -> None:
     """Serve a run's model over HTTP until Ctrl-C: POST /predict, GET /health, GET /metrics.
 

@@ -17,6 +17,7 @@ class RunFacts(TypedDict, total=False):
     identifier: str
     recipe_sha256: str
     code_sha256: dict[str, str]
+    statements_sha256: dict[str, str]
     recipe: Required[str]
     recipe_folder: Required[str]
     data: Required[str | None]

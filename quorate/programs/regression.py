@@ -62,7 +62,7 @@ class FittedStudy(NamedTuple):
         warnings: Sentences on predictors that were merged or dropped to protect a few people.
         min_cell: The strictest `min_cell` of the recipe and the sites; None: the recipe's.
         details: The tests, risks and unadjusted estimates.
-        findings: The findings of the checks of the data; None if a site has withheld its answer.
+        findings: The findings of the checks of the data; None if a site has not answered, in a run before 0.10.
     """
 
     parameters: Tensor
@@ -206,7 +206,10 @@ async def regression(
     design = replace(design, recoding=recoding)
 
     checking = check_data(design.schema, min_cell, keeps_results(find_privacy(exchange)))
-    findings = await run_unless_withheld("checks of the data", checking)
+    if training.task.rules.before_0_10:
+        findings = await run_unless_withheld("checks of the data", checking)
+    else:
+        findings = await rounds.run(checking)
     if findings is not None:
         findings = drop_harmless(findings, design)
     faults = list_faults(findings or (), study.accept or ())

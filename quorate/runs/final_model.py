@@ -5,7 +5,7 @@ A run's folder holds the parameters by name, and the state of clients that have 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, NamedTuple, cast
 
@@ -13,9 +13,10 @@ import torch
 from torch import Tensor
 
 from quorate.core.devices import find_device, move_model
+from quorate.core.doubts import Doubt, require_accepted
 from quorate.core.errors import DataError
 from quorate.core.registry import short
-from quorate.core.warning_kinds import Expense, Unresolved, issue_warning
+from quorate.core.warning_kinds import Expense, issue_warning
 from quorate.runs.model.exports import _example_inputs
 from quorate.runs.model.exports import to_pretrained as to_pretrained
 from quorate.runs.model.exports import to_safetensors as to_safetensors
@@ -67,36 +68,43 @@ def validate_inputs(final: Final, x: Tensor) -> Tensor:
         raise DataError("there are no inputs to predict from")
     if shapes == "unknown" and not is_usual:
         text = f"the inputs have another shape than {tuple(like.shape[1:])}, the only one known from the training"
-        issue_warning(Unresolved(text), stacklevel=2)
-    _warn_of_suspicious_inputs(x, like, final.largest)
-    return x.to(like.dtype)
+        require_accepted(Doubt.SHAPE, text, "resize them in the same way")
+    if like.is_floating_point() and not x.is_floating_point():  # such as the bytes of an image
+        most = float(x.float().abs().max())
+        usual = max(final.largest, default=float(like.float().abs().max()))
+        if most > 100 * usual > 0:
+            text = f"the inputs reach {most:g}, but the task's reach only {usual:.3g}"
+            require_accepted(Doubt.SCALE, text, "scale them in the same way")
+    x = x.to(like.dtype)
+    _require_handled_gaps(final, x)
+    return x
 
 
-def _warn_of_suspicious_inputs(x: Tensor, like: Tensor, largest: Sequence[float]) -> None:
-    """Warn about inputs that contain NaN or infinity, or integer inputs that are far larger than the task's."""
-    if x.is_floating_point():
-        strange = int((~x.isfinite()).reshape(len(x), -1).any(dim=1).sum())
-        text = f"{strange} of {len(x)} inputs hold a NaN or an infinity" if strange else ""
-    else:
-        most, usual = float(x.float().abs().max()), max(largest, default=float(like.float().abs().max()))
-        differ = like.is_floating_point() and most > 100 * usual > 0
-        text = (
-            f"the inputs reach {most:g}, but the task's reach only {usual:.3g}: scale them in the same way"
-            if differ
-            else ""
+def _require_handled_gaps(final: Final, x: Tensor) -> None:
+    """Raise `DataError` if a NaN or an infinity in the inputs (n, ...) spreads to the model's outputs."""
+    samples = (~x.isfinite()).reshape(len(x), -1).any(dim=1).nonzero()[:, 0]
+    if len(samples):
+        samples = samples[(~_run_model(final, x[samples]).isfinite()).reshape(len(samples), -1).any(dim=1)]
+    if len(samples):
+        raise DataError(
+            f"{len(samples):,} of {len(x):,} inputs hold a NaN or an infinity, from which this model can't predict; the"
+            f" first is number {int(samples[0]) + 1}",
+            "fill in the missing values as for the training, or leave these inputs out",
         )
-    if text:
-        issue_warning(Unresolved(text), stacklevel=3)
 
 
-@torch.no_grad()
 def outputs(final: Final, x: Tensor) -> Tensor:
     """Run the model on inputs (n, ...) in batches, and return its outputs on the CPU.
 
     Raises:
         DataError: if the inputs are not like the task's.
     """
-    x, device = validate_inputs(final, x), find_device(final.module)
+    return _run_model(final, validate_inputs(final, x))
+
+
+@torch.no_grad()
+def _run_model(final: Final, x: Tensor) -> Tensor:
+    device = find_device(final.module)
 
     def forward(part: Tensor) -> Tensor:
         return logits(final.module(part.to(device))).cpu()

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from functools import cached_property
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from quorate.core.doubts import accepting
 from quorate.core.errors import RunError
 from quorate.core.jsonl import read_lines
-from quorate.core.log import print_event
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.log import Notice, print_event
+from quorate.core.warning_kinds import DataLimit, issue_warning
 from quorate.runs import run_folder
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class Run:
     """
 
     folder: Path
+    _accept: frozenset[str] = field(default=frozenset(), kw_only=True)
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -79,21 +81,28 @@ class Run:
         """The trained module, in evaluation mode.
 
         Raises:
-            QuorateError: if the run has not finished, or its task can't be loaded any more.
+            QuorateError: if its task can't be loaded any more, or the model may not be the trained one; see `load`.
         """
         from quorate.runs import final_model
 
-        return final_model.load_for_inputs(self.folder).module
+        with accepting(self._accept):
+            return final_model.load_for_inputs(self.folder).module
 
     @cached_property
     def _loaded(self) -> dict[int | None, Any]:
         """The model that `predict` has last used, by its client."""
         return {}
 
+    @cached_property
+    def _print_once(self) -> Callable[[str], None]:
+        """A function that prints each note only the first time."""
+        return cache(print_event)
+
     def predict(self, inputs: Any, *, client: int | None = None) -> dict[str, list[Any]]:
         """Return the columns that `quorate predict` writes, such as `prediction` and `probability`.
 
-        What is unlike the training data, such as another unit, gets a `QuorateWarning`.
+        A column on another scale, or with a common unknown category, is refused; see `accept` of `load`. Single unusual
+        or missing values get a `QuorateWarning`.
 
         Args:
             inputs: The path of a file or folder; a data frame, or a list of rows as dictionaries; a list of texts; the
@@ -104,14 +113,19 @@ class Run:
             QuorateError: if the model can't be loaded, or the inputs are not what it was trained on.
         """
         from quorate.runs.model import loading, predictor
+        from quorate.tasks.columns.notes import FileNote
 
-        if client not in self._loaded:
-            self._loaded.clear()
-            self._loaded[client] = loading.load_for_inputs(self.folder, client=client)
-        rows = predictor.read_inputs(self._loaded[client], inputs)._replace(y=None)
+        with accepting(self._accept):
+            if client not in self._loaded:
+                self._loaded.clear()
+                self._loaded[client] = loading.load_for_inputs(self.folder, client=client)
+            rows = predictor.read_inputs(self._loaded[client], inputs)._replace(y=None)
+            found = predictor.predict_rows(self._loaded[client], rows)
         for note in rows.notes:
-            issue_warning(Unresolved(note), stacklevel=2)
-        found = predictor.predict_rows(self._loaded[client], rows)
+            if isinstance(note, Notice | FileNote):
+                self._print_once(note)
+            else:
+                issue_warning(DataLimit(note), stacklevel=2)
         table = predictor.as_table(rows, list(found.predictions[0]), found.outputs)
         return {name: list(column) for name, column in table.items()}
 
@@ -146,7 +160,8 @@ class Run:
         if path.suffix not in forms:
             known = ", ".join(filter(None, forms))
             raise RunError(f"the name `{path}` must end with one of {known}", 'run.export("model.pt2")')
-        final = loading.load_for_inputs(self.folder, client=client)
+        with accepting(self._accept):
+            final = loading.load_for_inputs(self.folder, client=client)
         for note in exports.export_model(final, forms[path.suffix], path, standalone):
             print_event(note)
         return path

@@ -134,6 +134,7 @@ def create(
         identifier: a random name of the run, which its checkpoints and the copies of its folder share.
         recipe_sha256: a digest of the recipe as it was given, by which `quorate run --resume` recognises the run.
         code_sha256: digests of the files of a user's task or model, and of those beside them that they import.
+        statements_sha256: the same without comments, layout, and the block for `__main__`.
         status: "running", "finished", "failed" or "stopped".
         error: why the run has failed or was stopped; null otherwise.
         ended_early: why a finished run has ended before its last step.

@@ -17,9 +17,10 @@ from pydantic import ValidationError
 from torch import nn
 from torch.nn import functional
 
-from quorate.core.errors import MissingFile, RecipeError
+from quorate.core.doubts import DoubtNote
+from quorate.core.errors import DataError, MissingFile, RecipeError
 from quorate.core.registry import ADDED
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import DataLimit
 from quorate.tasks import Task, TaskProperties
 from quorate.tasks.columns import ByName, measures, normalize_name
 from quorate.tasks.columns.conditions import parse_conditions
@@ -58,7 +59,7 @@ from quorate.tasks.tabular.repeated_ids import (
     require_known_people,
 )
 from quorate.tasks.tabular.samples import build_schema
-from quorate.tasks.tabular.selection import Roles, Source, select_rows
+from quorate.tasks.tabular.selection import Roles, Selection, Source, select_rows
 
 WEIGHT_DECAY = 5.0
 """The default L2 penalty on the loss summed over all rows, so that small tables are regularized more strongly."""
@@ -217,7 +218,7 @@ def table(
         schema = replace(schema, _scored_family=regression["family"])
         if not loaded.train.absent:  # a site may spell a category otherwise than those that fitted the model
             categorical = [each for each in loaded.features[:-1] if each.kind == "category"]
-            notes += map(Unresolved, list_surprises(selected.columns, categorical))
+            notes += _require_known_categories(selected, categorical)
     if answer.merged:
         notes.append(f"`{answer.name}` has more than two classes: {answer.categories[0]} counts as no event")
     inputs = choose_inputs(loaded.features, roles._formula)
@@ -278,6 +279,17 @@ def table(
         model=lambda: nn.Sequential(build(), Scaled(answer.center, answer.scale)),
         loss=lambda output, y: functional.mse_loss(output / answer.scale, y / answer.scale),
     )
+
+
+def _require_known_categories(selected: Selection, features: Sequence[Feature]) -> list[DataLimit]:
+    """Refuse rows in which a category is common that the scored model does not know; return notes on rare ones."""
+    notes = list_surprises(selected.columns, features)
+    # At a site with rules, a refusal would tell whether a filter keeps one more person.
+    may_refuse = selected.unfiltered is None or selected.columns is selected.unfiltered
+    for note in notes:
+        if isinstance(note, DoubtNote) and may_refuse and not began_before_0_10():
+            raise DataError(f"the model can't be scored on these rows: {note}", note.remedy)
+    return list(map(DataLimit, notes))
 
 
 def _parse_feature(entry: Mapping[str, Any]) -> Feature:

@@ -18,7 +18,7 @@ import torch
 
 import quorate
 from quorate.core import registry
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import DataError, QuorateWarning
 from quorate.runs import run as runs
 from quorate.runs import run_folder
 from quorate.runs.federation.personal_models import load_personal_parameters
@@ -181,7 +181,7 @@ def check_python(moved, _):
         with torch.no_grad():
             moved.check(run.model(moved.x))
     else:
-        with pytest.warns(QuorateWarning, match="personal layers are untrained; give --client"):
+        with pytest.raises(DataError, match="personal layers are untrained\nhint: give --client"):
             _ = run.model
     with warnings.catch_warnings(action="ignore", category=QuorateWarning):
         table = run.predict(moved.inputs, client=moved.client)

@@ -7,6 +7,8 @@ import os
 import pytest
 import torch
 
+from quorate.core.doubts import accepting
+from quorate.core.errors import DataError
 from quorate.runs import final_model
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import resolve
@@ -63,7 +65,9 @@ def test_running_statistics_are_averaged(tmp_path, tables):
 @pytest.mark.usefixtures("without_reports")
 def test_clients_may_keep_their_own(tmp_path):
     trained(tmp_path, buffers={"name": "local"})
-    with pytest.warns(UserWarning, match="personal running statistics are untrained"):
+    with pytest.raises(DataError, match="personal running statistics are untrained"):
+        final_model.load(tmp_path / "run")
+    with accepting(["global"]):
         assert torch.equal(final_model.load(tmp_path / "run").module[0].running_mean, torch.zeros(4))
     own = [final_model.load(tmp_path / "run", client=client) for client in range(5)]
     means = [each.module[0].running_mean for each in own]

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 import pytest
 import torch
 
+from quorate.core.doubts import accepting
 from quorate.core.release_rules import RULES_OF_0_4
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.client import make_client
@@ -47,13 +48,13 @@ class WithSummary(FedAvg):
     ],
     ids=["random_k", "top_k", "fed_per", "further tensor", "secure"],
 )
-@pytest.mark.filterwarnings("ignore:this is the global model")
 def test_codec_leaves_running_statistics_exact(tmp_path, changes):
     tables = build_tables(program=ONE_ROUND, algorithm={"name": "fed_avg"}, codec=RANDOM_K) | changes
     simulate(tmp_path / "run", tables)
     reference = references.FedAvg(tables)
     reference.run_round(read_rounds(tmp_path / "run")[0]["accepted"])
-    found = final_model.load(tmp_path / "run").module.state_dict()
+    with accepting(["global"]):
+        found = final_model.load(tmp_path / "run").module.state_dict()
     for name in reference.statistics:
         torch.testing.assert_close(found[name], reference.x[name])
 
@@ -74,10 +75,10 @@ def test_codec_leaves_running_statistics_exact(tmp_path, changes):
     ],
     ids=["downlink", "attack", "robust", "volunteers"],
 )
-@pytest.mark.filterwarnings("ignore:this is the global model")
 def test_variances_stay_positive(tmp_path, changes):
     simulate(tmp_path / "run", build_tables(**changes))
-    assert final_model.load(tmp_path / "run").module.norm.running_var.min() > 0
+    with accepting(["global"]):
+        assert final_model.load(tmp_path / "run").module.norm.running_var.min() > 0
 
 
 def test_audit_of_the_server_reproduces_late_running_statistics(tmp_path):

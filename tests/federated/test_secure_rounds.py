@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from quorate.core.doubts import accepting
+from quorate.core.errors import DataError
 from quorate.network.identity import provisioning
 from quorate.runs import final_model
 from quorate.runs.recipe.recipe import parse
@@ -63,7 +65,10 @@ def test_the_others_continue_whatever_happens_to_a_client(tmp_path, protocol, ev
                 if event == "server":
                     return it.port
                 await happen(event, it)
-            assert final_model.load(it.where).task
+            with pytest.raises(DataError, match="has not finished: it has only the model after"):
+                final_model.load(it.where)
+            with accepting(["unfinished"]):
+                assert final_model.load(it.where).task
             await asyncio.gather(it.server, *clients.values())
             return None
 
@@ -72,8 +77,7 @@ def test_the_others_continue_whatever_happens_to_a_client(tmp_path, protocol, ev
         while port is not None:
             port = await serve(port)
 
-    with pytest.warns(match="has not finished: this is its model after"):
-        run(main)
+    run(main)
     rounds = [json.loads(line) for line in (tmp_path / "run" / "rounds.jsonl").read_text().splitlines()]
     assert [len(set(line["accepted"])) == len(line["accepted"]) >= 3 for line in rounds] == [True] * 5
     assert not [each for line in rounds for each in line["refused"]]

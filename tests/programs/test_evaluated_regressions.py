@@ -9,7 +9,7 @@ from scipy import special
 from sklearn import metrics
 from statsmodels.duration.hazard_regression import PHReg
 
-from quorate.core.errors import RecipeError
+from quorate.core.errors import DataError, RecipeError
 from quorate.runs import run_folder
 from quorate.runs.forecast import check_run
 from quorate.runs.recipe.recipe import parse
@@ -177,8 +177,10 @@ def test_a_study_of_a_plan_is_scored_without_the_plan(tmp_path):
 @pytest.mark.integration
 def test_evaluation_names_its_complete_cases_and_unknown_categories(tmp_path):
     fit(tmp_path, {"formula": "died ~ lab + ward", "rows": {"lab": {"missing": False}}})
-    validation = score(tmp_path, [NEW[0], NEW[1].replace({"ward": {"a": "first"}})])
+    with pytest.raises(DataError, match=r"`ward`: unknown categories in .*`first`\nhint: write values = \{first ="):
+        score(tmp_path, [NEW[0], NEW[1].replace({"ward": {"a": "first"}})])
+    validation = score(tmp_path, [NEW[0], NEW[1].assign(ward=["rare"] * 3 + list(NEW[1].ward[3:]))])
     facts = run_folder.read(tmp_path / "evaluation")
     assert facts["scored"] == "the complete cases among all their rows"
-    assert f"`ward`: unknown categories in {(NEW[1].ward == 'a').sum()} of 480 rows" in facts["data_warnings"][0]
+    assert "`ward`: unknown categories in 3 of 480 rows" in facts["data_warnings"][0]
     assert not any("fitted with `rows`" in each for each in validation.warnings)

@@ -9,6 +9,7 @@ import polars as pl
 import pytest
 import tomli_w
 
+from quorate.federated.statistics.rounds import StatisticsUnavailable
 from quorate.statistics.results import read_study
 from tests.commands import call, refusal
 from tests.statistics.regression.studies import FAMILIES, TRUTH, simulate
@@ -123,6 +124,23 @@ def test_the_average_site_is_not_predicted_for_rows_that_name_theirs(monkeypatch
     assert call(monkeypatch, "predict", "run", "all.parquet") != 0
     assert "the new rows name their site in `clinic`" in capsys.readouterr().err
     assert len(predict(monkeypatch, capsys, f"{SITES[0]}.csv")[0]) == 134
+
+
+def test_a_fit_that_has_not_converged_predicts_only_on_request(monkeypatch, capsys):
+    write(program={"max_rounds": 3})
+    assert call(monkeypatch, "run", "recipe.toml", "--out", "run") == 0
+    assert "has not converged" in refusal(monkeypatch, capsys, "predict", "run", "all.parquet")
+    assert call(monkeypatch, "predict", "run", "all.parquet", "--accept", "unfinished") == 0
+
+
+def test_a_study_does_not_go_on_without_the_checks_of_its_data(monkeypatch, capsys):
+    def check_data(*arguments):
+        yield from ()
+        raise StatisticsUnavailable("a site has not answered")
+
+    monkeypatch.setattr("quorate.programs.regression.check_data", check_data)
+    write()
+    assert "a site has not answered" in refusal(monkeypatch, capsys, "run", "recipe.toml", "--out", "run")
 
 
 def test_a_single_table_is_one_site_and_may_have_test_rows(monkeypatch):

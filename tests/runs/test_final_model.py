@@ -10,7 +10,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from quorate.core.errors import QuorateError, QuorateWarning, RunError
+from quorate.core.doubts import accepting
+from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.runs import final_model, run_folder
 from quorate.runs import run as runs
 from quorate.runs.model import exports
@@ -236,16 +237,19 @@ def test_mistakes_are_explained(run, tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize(
-    ("x", "warned"),
+    ("x", "problem"),
     [
-        (torch.full((2, 64), 255), "reach 255, but the task's reach only 1: scale them in the same way"),
+        (torch.full((2, 64), 255), "reach 255, but the task's reach only 1\nhint: scale them in the same way"),
         (torch.tensor([[0.0] * 64, [torch.nan] * 64]), "1 of 2 inputs hold a NaN"),
     ],
 )
-def test_implausible_inputs_give_a_warning(run, x, warned):
+def test_implausible_inputs_are_refused(run, x, problem):
     final = final_model.load(run)
-    with pytest.warns(QuorateWarning, match=warned):
-        assert len(final_model.outputs(final, x)) == 2
+    with pytest.raises(DataError, match=problem):
+        final_model.outputs(final, x)
+    final.module.register_forward_pre_hook(lambda module, inputs: inputs[0].nan_to_num())
+    with accepting(["scale"]):  # and a model that imputes may take a NaN
+        assert final_model.outputs(final, x).isfinite().all()
     assert torch.equal(
         final_model.outputs(final, torch.ones(1, 64).long()), final_model.outputs(final, torch.ones(1, 64))
     )

@@ -10,7 +10,7 @@ from typing import Any
 
 from quorate.core.errors import DataError
 from quorate.core.release_rules import ReleaseRules
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import DataLimit
 from quorate.engines.grpc.admission import columns_problem
 from quorate.engines.grpc.connection import OtherRules, read_message
 from quorate.engines.grpc.protocol import COMPARES, Compared, DataDescription, Hello, Refusal, RunRules, Welcome
@@ -77,11 +77,11 @@ def report_differences(found: Sequence[Difference], whose: str, log: Callable[[s
     wrong = [each for each in found if each.how != "odd"]
     if wrong:
         problems = "; ".join(each.problem for each in wrong)
-        hint = "; ".join(dict.fromkeys(each.hint for each in wrong)) + (_ALLOW if wrong[0].how == "unlikely" else "")
+        hint = "; ".join(dict.fromkeys(each.hint for each in wrong)) + (_ALLOW if wrong[0].how != "impossible" else "")
         raise DataError(f"this client's data don't fit {whose}: {problems}", hint)
     for each in found:
         log(
-            Unresolved(
+            DataLimit(
                 f"this client's data may not fit {whose}: {each.problem}; {each.hint}, unless the data are correct"
             )
         )

@@ -7,7 +7,6 @@ import json
 import os
 import sys
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +35,7 @@ from quorate.runs.federation.own_results import limit_comparisons
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP
-from quorate.tasks.data.description import Description, describe, differences
+from quorate.tasks.data.description import Description, Difference, describe, differences, judge_by_rules
 from quorate.tasks.data.test_share import fill_test_share
 from quorate.tasks.data_gate import list_pretrained_models
 from quorate.tasks.models.digests import digest_tensor
@@ -203,7 +202,11 @@ def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict
         own = own.model_copy(update={"columns": tuple(each for each in own.columns if each.name != "y")})
     if own is None:
         return NOT_COMPARED
-    compare: Compare = partial(differences, own, tells_counts=not recipe.privacy._hides_data)
+
+    def find_differences(others: Description) -> list[Difference]:
+        return judge_by_rules(differences(own, others, tells_counts=not recipe.privacy._hides_data), recipe.rules)
+
+    compare: Compare = find_differences
     if recipe.privacy._keeps_results:
         compare = limit_comparisons(compare, most=1)
     return {COMPARES: 1.0}, compare

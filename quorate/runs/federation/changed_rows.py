@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import Expense
 from quorate.federated.private_updates import find_privacy, hides_losses
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
@@ -29,7 +29,7 @@ _STOPPING = (
 def _describe_changes(recipe: Recipe) -> str:
     """Return what sites with rules change in a training; "" if nothing."""
     if not recipe.task_properties.reads_table:
-        return "" if recipe.early_stopping.metric in (None, "loss") else Unresolved(_STOPPING)
+        return "" if recipe.early_stopping.metric in (None, "loss") else Expense(_STOPPING)
     if recipe.study.true_rows or recipe.program.keywords.get("audits"):
         return ""
     if recipe.privacy.example_clip_norm is not None:  # DP-SGD trains on the true rows
@@ -41,7 +41,7 @@ def _describe_changes(recipe: Recipe) -> str:
         exempt.append("an epsilon budget")
     exception = f", except at sites with {' or '.join(exempt)}" if exempt else ""
     may_be_numeric = recipe.study.true_rows is False or recipe.rules.before_0_10  # otherwise, sites refuse that
-    return Unresolved(f"{_TRAINING.format(exception=exception, target=_TARGET * may_be_numeric)} {_REMEDY}")
+    return Expense(f"{_TRAINING.format(exception=exception, target=_TARGET * may_be_numeric)} {_REMEDY}")
 
 
 def record_changed_rows(folder: Path, recipe: Recipe) -> str:

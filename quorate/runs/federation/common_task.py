@@ -25,7 +25,7 @@ from safetensors.numpy import load_file
 from quorate.core.errors import DataError, Forbidden, QuorateError, RecipeError, RunError
 from quorate.core.log import Problem
 from quorate.core.release_rules import ReleaseRules
-from quorate.core.warning_kinds import DataLimit, Expense, Unresolved, WarningText
+from quorate.core.warning_kinds import DataLimit, Expense, WarningText
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.data_comparison import comparison_reply, report_differences
 from quorate.engines.grpc.listener import listening
@@ -423,7 +423,7 @@ class _Sites:
                 name = self._identity.registry.clients[number].name
                 more = "; it can join again with corrected data" if each.ends else ""
                 difference = f"the data of client `{name}` ({number}) may not fit the others': {each.why}"
-                self.differences.append(Unresolved(difference))
+                self.differences.append(DataLimit(difference))
                 self._log(Problem(difference + more))
         for number in ended:
             self._columns.pop(number, None)
@@ -452,6 +452,7 @@ async def agree_as_client(
         QuorateError: if this client's data can't be read, or don't fit those of the others.
     """
     from quorate.tasks.columns.omissions import _name_section, list_merged_categories
+    from quorate.tasks.data.description import judge_by_rules
     from quorate.tasks.data.deviations import deviations, list_suspect_columns
 
     def charge() -> None:
@@ -526,9 +527,8 @@ async def agree_as_client(
             if left_out:
                 log(DataLimit(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
             if recipe.federation.compare_data and not question.comparison:
-                report_differences(
-                    list_suspect_columns(columns, _read_features(columns, answer), site), "the others'", log
-                )
+                suspect = list_suspect_columns(columns, _read_features(columns, answer), site)
+                report_differences(judge_by_rules(suspect, rules), "the others'", log)
             section = _name_section(recipe.tables["task"])
             for note in list_merged_categories(columns, _read_features(columns, answer)[:-1], section):
                 log(DataLimit(note))

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 
 from torch import Tensor
 
 from quorate.core import checkpoint
-from quorate.core.errors import QuorateWarning, RunError
+from quorate.core.doubts import Doubt, require_accepted
+from quorate.core.errors import RunError
 from quorate.core.trees import Tree, branch
-from quorate.core.warning_kinds import Unresolved
 from quorate.federated.client import BUFFERS, Client, make_client
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
@@ -53,8 +52,8 @@ def load_personal_parameters(run: Path, recipe: Recipe, training: Training, para
     return clients.personal(parameters, {} if kept is None else kept.own.get(client, {}))
 
 
-def _warn_if_untrained(run: Path, recipe: Recipe, training: Training, client: int | None) -> None:
-    """Warn if the server's model is used, although the clients have kept a part of it to themselves."""
+def require_trained(run: Path, recipe: Recipe, training: Training, client: int | None) -> None:
+    """Raise `DataError` if the server's model is used, although the clients have kept a part of it to themselves."""
     from quorate.runs.model.continuing import lacks_global_model
 
     has_local_buffers = training.task.buffers.name == "local" and training.layout.buffers > 0
@@ -66,5 +65,4 @@ def _warn_if_untrained(run: Path, recipe: Recipe, training: Training, client: in
     if client is not None:
         text += f", since it has none of client {client}"
     hint = "give --client I, or `client=` in Python; a site has its own in its folder `model`"
-    warning = Unresolved(f"{text}; {hint}")
-    warnings.warn_explicit(str(warning), QuorateWarning, str(run), 0)  # at each load, not once in a process
+    require_accepted(Doubt.GLOBAL, text, hint)

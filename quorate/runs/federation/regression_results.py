@@ -10,7 +10,7 @@ from torch import Tensor
 
 from quorate.core.files import write_atomically
 from quorate.core.run_facts import is_simulated
-from quorate.core.warning_kinds import DataLimit, Unresolved, WarningText
+from quorate.core.warning_kinds import DataLimit, WarningText
 from quorate.programs.regression import FittedStudy, StoppedStudy
 from quorate.runs import run_folder
 from quorate.runs.recipe.partitions import divides_by_owner
@@ -51,6 +51,7 @@ def record_regression(run: OpenRun, result: FittedStudy | StoppedStudy, names: M
         family: "linear", "logistic", "poisson" or "cox".
         rows, events: the numbers of rows in the fit, and of events among them; null if that is withheld.
         converged: whether Newton's method has converged; false with complete separation.
+        unfinished: true if `max_rounds` has ended the fit, whose model then does not predict; otherwise absent.
         coefficients: one entry per term, with the columns of `coefficients.csv`.
         warnings: separation, collinearity, missing values and other findings.
         validations: the pooled metrics with their 95 % intervals for each design, such as "cross_validation".
@@ -93,6 +94,8 @@ def record_regression(run: OpenRun, result: FittedStudy | StoppedStudy, names: M
     kept = {"family", "rows", "events", "converged", "coefficients", "warnings"}
     measures = {each.design: each.pooled.model_dump(mode="json")["measures"] for each in study.validations}
     summary = regression.model_dump(mode="json", include=kept) | {"validations": measures}
+    if found.fit.model.state.status == "running":
+        summary["unfinished"] = True
     run_folder.update(run.where, {"regression": summary})
     return found.parameters
 
@@ -124,8 +127,8 @@ def _word_checks(recipe: Recipe, found: FittedStudy, sites: Mapping[int, str]) -
     """Return the warnings and the notes of the data checks."""
     if not recipe.federation.compare_data:
         return [], [NOT_CHECKED]
-    if found.findings is None:
-        return [Unresolved(NOT_CHECKED)], []
+    if found.findings is None:  # only a study that began before 0.10 goes on without them
+        return [DataLimit(NOT_CHECKED)], []
     return word_findings(found.findings, recipe.study.accept or (), sites, found.fit.model.problem.design.schema)
 
 

@@ -15,33 +15,56 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core import registry
+from quorate.core.doubts import Doubt, require_accepted
 from quorate.core.errors import QuorateError
 from quorate.core.library_files import is_library_file
 from quorate.core.user_modules import find_user_file
-from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.runs.recipe.recipe import Recipe
 
 KEY = "code_sha256"
+_STATEMENTS = "statements_sha256"
+_MAIN_TESTS = ("__name__ == '__main__'", "'__main__' == __name__")
 
 
 def describe_code(recipe: Recipe) -> dict[str, Any]:
-    """Return the entry of `run.json` on the task's files and those beside them that they import; {} without any."""
-    digests: dict[str, str] = {}
+    """Return the entries of `run.json` on the task's files and those beside them that they import; {} without any."""
+    sources: dict[str, bytes] = {}
     for location in list_locations(recipe):
         with suppress(OSError, SyntaxError, ValueError, QuorateError):  # loading the task reports it
-            _add_digests(location, recipe.folder, digests)
-    return {KEY: digests} if digests else {}
+            _add_sources(location, recipe.folder, sources)
+    if not sources:
+        return {}
+    return {
+        KEY: {name: hashlib.sha256(source).hexdigest() for name, source in sources.items()},
+        _STATEMENTS: {name: _digest_statements(source) for name, source in sources.items()},
+    }
 
 
-def warn_of_changed_code(run: Path, recipe: Recipe, facts: Mapping[str, Any]) -> None:
-    """Warn if a file of the user's code differs from that with which a run began."""
-    if KEY not in facts:
-        return
-    now = describe_code(recipe).get(KEY, {})
-    changed = [f"`{name}`" for name, digest in facts[KEY].items() if now.get(name, digest) != digest]
+def require_same_code(run: Path, recipe: Recipe, facts: Mapping[str, Any]) -> None:
+    """Raise `DataError` if a file of the user's code does something else than when a run began."""
+    now = describe_code(recipe) if KEY in facts else {}
+    keys = [key for key in (KEY, _STATEMENTS) if key in facts]  # the second can differ between versions of Python
+    known = [name for name in now.get(KEY, ()) if name in facts[KEY]]
+    changed = [f"`{name}`" for name in known if all(now[key][name] != facts[key].get(name) for key in keys)]
     if changed:
         text = f"the code in {', '.join(changed)} has changed since `{run}` began, so this may be another model"
-        issue_warning(Unresolved(f"{text}; restore the earlier version if the change concerns it"), stacklevel=2)
+        require_accepted(Doubt.CODE, text, "restore the earlier version if the change concerns the model")
+
+
+@lru_cache(maxsize=256)
+def _digest_statements(source: bytes) -> str:
+    """Return a digest of what an import executes: without comments, layout, and the block for `__main__`."""
+    try:
+        module = ast.parse(source)
+    except (SyntaxError, ValueError):
+        return hashlib.sha256(source).hexdigest()
+    executed = list[ast.stmt]()
+    for node in module.body:
+        if isinstance(node, ast.If) and ast.unparse(node.test) in _MAIN_TESTS:
+            executed += node.orelse
+        else:
+            executed.append(node)
+    return hashlib.sha256("\n".join(map(ast.unparse, executed)).encode()).hexdigest()
 
 
 def list_locations(recipe: Recipe) -> list[str]:
@@ -54,7 +77,7 @@ def list_locations(recipe: Recipe) -> list[str]:
     return locations
 
 
-def _add_digests(location: str, folder: Path, digests: dict[str, str]) -> None:
+def _add_sources(location: str, folder: Path, sources: dict[str, bytes]) -> None:
     if location.endswith(".py"):
         first = registry._find_user_file("task", location, Path(location), folder)
         root = first.parent
@@ -68,9 +91,9 @@ def _add_digests(location: str, folder: Path, digests: dict[str, str]) -> None:
     while waiting:
         path = waiting.pop()
         name = path.relative_to(root).as_posix()
-        if name not in digests and not is_library_file(str(path)):
+        if name not in sources and not is_library_file(str(path)):
             source = path.read_bytes().replace(b"\r\n", b"\n")
-            digests[name] = hashlib.sha256(source).hexdigest()
+            sources[name] = source
             waiting += _find_imported_files(source, path, root)
 
 

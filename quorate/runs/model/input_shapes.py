@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from quorate.core.devices import find_device
 from quorate.core.torch_internals import tree_flatten, tree_leaves, tree_map, tree_map_only, tree_unflatten
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import Expense
 from quorate.runs.model.loading import Final
 from quorate.tasks import Data, logits
 from quorate.tasks.data import to_device
@@ -164,17 +164,22 @@ def _call_like(program: torch.export.ExportedProgram, module: nn.Module, x: Any)
 
 
 def is_wrong_at_other_sizes(final: Final, module: nn.Module, program: torch.export.ExportedProgram) -> bool:
-    """Return whether a program takes some size for which it has other outputs than its module.
+    """Return whether an ONNX program takes some size for which it may have other outputs than its module.
 
-    The ONNX exporter decomposes layers such as adaptive pooling for the traced size, and keeps no guard.
+    The ONNX exporter decomposes layers such as adaptive pooling for the traced size, and keeps no guard. Nor does its
+    file keep the guard of a branch on a size: it refuses only what its declared shapes exclude.
     """
     traced = program.module()
 
     def differs(x: Any) -> bool:
         try:
-            pairs = zip(_call_like(program, traced, x), _call_like(program, module, x), strict=True)
-        except Exception:  # a refusal is not silent, and gets a warning
+            outputs = _call_like(program, module, x)
+        except Exception:  # the export has inputs of its own
             return False
+        try:
+            pairs = zip(_call_like(program, traced, x), outputs, strict=True)
+        except Exception:  # torch has no common type for a violated guard
+            return _has_declared_shapes(program, x)
         return any(
             found.shape != expected.shape or not found.allclose(expected, _TOLERANCE, _TOLERANCE, equal_nan=True)
             for found, expected in pairs
@@ -183,6 +188,13 @@ def is_wrong_at_other_sizes(final: Final, module: nn.Module, program: torch.expo
     if differs(list_examples(final)[0]):  # the model is random
         return False
     return any(map(differs, _make_probes(final)))
+
+
+def _has_declared_shapes(program: torch.export.ExportedProgram, x: Any) -> bool:
+    """Return whether inputs have each size that a program declares as fixed."""
+    inputs = zip(list_traced_shapes(program), tree_leaves(x), strict=False)
+    sizes = (pair for declared, tensor in inputs for pair in zip(declared, tensor.shape[1:], strict=False))
+    return all(declared in (None, size) for declared, size in sizes)
 
 
 def warn_of_frozen_sizes(final: Final, program: torch.export.ExportedProgram) -> list[str]:
@@ -196,7 +208,7 @@ def warn_of_frozen_sizes(final: Final, program: torch.export.ExportedProgram) ->
             _call_like(program, traced(), x)
         except Exception:  # torch has no common type for a violated guard
             refused = ", ".join(str(list(each.shape[1:])) for each in tensors)
-            text = Unresolved(
+            text = Expense(
                 f"this file may not take samples of shape {refused}, as the model does: the model or a layer"
                 " branches or loops on a size. Rewrite that with tensor operations, or use --format safetensors"
             )

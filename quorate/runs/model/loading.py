@@ -14,12 +14,12 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from quorate.core.doubts import Doubt, require_accepted
 from quorate.core.errors import DataError, MissingFile, QuorateError, RunError
 from quorate.core.files import quote_path
 from quorate.core.settings import EarlyStoppingSettings
-from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.runs import run_folder
-from quorate.runs.model.code_files import warn_of_changed_code
+from quorate.runs.model.code_files import require_same_code
 from quorate.runs.model.signature_file import NAME, read_signature
 from quorate.runs.recipe.builders import VALIDATION, VALIDATION_SHARE
 from quorate.runs.recipe.recipe import Recipe
@@ -127,7 +127,7 @@ def _knows_signatures(recipe: Recipe) -> bool:
 
 
 def _load_with_data(run: Path, facts: Mapping[str, Any], data: Path | None, client: int | None) -> Final:
-    """Return the model of a task that can't be built without its data, and warn if those have changed."""
+    """Return the model of a task that can't be built without its data, and refuse it if those have changed."""
     try:
         final = _load(run, facts, data, client)
     except DataError as error:
@@ -140,7 +140,7 @@ def _load_with_data(run: Path, facts: Mapping[str, Any], data: Path | None, clie
     known = facts.get(run_folder.SAMPLES)
     if known and not facts.get("hostile") and final.task.train.digest() not in (None, known):
         text = f"the task has read other data than in `{run}`; what it derives from them, such as scales, may differ"
-        issue_warning(Unresolved(text), stacklevel=3)
+        require_accepted(Doubt.DATA, text, "give the data of the training with --data")
     return final
 
 
@@ -217,8 +217,8 @@ def _load_task(run: Path, facts: Mapping[str, Any], data: Path | None, reads_dat
                 recipe = _without_data_settings(recipe)
         try:
             task = recipe.load_any_task(data)
-        finally:
-            warn_of_changed_code(run, recipe, facts)
+        finally:  # only now are modules imported, and their change explains a failure
+            require_same_code(run, recipe, facts)
     if signature is not None and isinstance(task, Task):
         task = replace(task, weights=run if signature.continues_adapters else None, _signature=signature)
     return recipe, task
@@ -229,6 +229,8 @@ def _load(run: Path, facts: Mapping[str, Any], data: Path | None, client: int | 
     if facts["status"] != "finished":
         return _load_latest_model(run, facts, data, client, reads_data)
     _require_model(run, facts)
+    if facts.get("regression", {}).get("unfinished"):
+        require_accepted(Doubt.UNFINISHED, f"the fit of `{run}` has not converged", "follow the warning in its report")
     recipe, task = _load_task(run, facts, data, reads_data)
     size = int(facts["workers"])
     if not isinstance(task, Task):
@@ -262,7 +264,8 @@ def _load_latest_model(
     if found is None:
         raise RunError(f"`{run}` has not finished, so it has no model yet", f"quorate resume {quote_path(run)}")
     steps, parameters = found
-    issue_warning(Unresolved(f"`{run}` has not finished: this is its model after {steps} rounds"), stacklevel=3)
+    problem = f"`{run}` has not finished: it has only the model after {steps} rounds"
+    require_accepted(Doubt.UNFINISHED, problem, "let it finish")
     recipe, task = _load_task(run, facts, data, reads_data)
     training = recipe.prepare(task, int(facts["workers"]))
     assert isinstance(training, Training)

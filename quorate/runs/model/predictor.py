@@ -12,13 +12,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from quorate.core.doubts import resolve_notes
 from quorate.core.errors import DataError
 from quorate.runs import final_model
 from quorate.runs.model import raw_inputs
 from quorate.runs.model.input_files import read_for
 from quorate.runs.model.loading import Final
 from quorate.tasks import Data
-from quorate.tasks.data.new_rows import NewRows, _warn_if_scale_differs
+from quorate.tasks.data.new_rows import NewRows, list_large_columns
 from quorate.training.gradient import Objective
 from quorate.training.metrics.accuracy_probe import resolve_accuracy
 
@@ -56,8 +57,8 @@ def _read_file(final: Final, path: Path) -> NewRows:
         return rows
     notes = [*rows.notes, *final.notes]
     if final.task.read_rows is None and final.task.train.absent and final.largest:
-        _warn_if_scale_differs(rows.x, final.task.train.columns or (), torch.tensor(final.largest))
-    return rows._replace(notes=notes)
+        notes += list_large_columns(rows.x, final.task.train.columns or (), torch.tensor(final.largest))
+    return rows._replace(notes=resolve_notes(notes))
 
 
 def predict_rows(final: Final, rows: NewRows) -> final_model.Predictions:

@@ -217,11 +217,11 @@ class Federated(Replicated):
         self, run: Path, recipe: Recipe, training: Training, parameters: Tensor, client: int | None
     ) -> Tensor:
         """Return the global parameters, or load the personal parameters of `client` if one is given."""
-        from quorate.runs.federation.personal_models import _warn_if_untrained, load_personal_parameters
+        from quorate.runs.federation.personal_models import load_personal_parameters, require_trained
 
         own = parameters if client is None else load_personal_parameters(run, recipe, training, parameters, client)
         if own is parameters:
-            _warn_if_untrained(run, recipe, training, client)
+            require_trained(run, recipe, training, client)
         return own
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:

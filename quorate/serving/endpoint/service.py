@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from quorate.core.doubts import accepting, get_accepted
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.runs import final_model, run_folder
 from quorate.runs.final_model import Final
@@ -75,6 +76,7 @@ class Service:
                 f'in Python: quorate.load("{final.run}").model',
             )
         self._final = final._replace(task=replace(final.task, test=Data(x, y)))
+        self._accepted = get_accepted()  # for the threads of the requests
         self._compute, self.latencies = compute, Latencies()
         self.floating = isinstance(x, Tensor) and x.is_floating_point()
         """Whether the model takes inputs of floating point."""
@@ -96,7 +98,8 @@ class Service:
         """
         began = time.monotonic()
         try:
-            x = final_model.validate_inputs(self._final, x)
+            with accepting(self._accepted):
+                x = final_model.validate_inputs(self._final, x)
             if self._is_table:
                 _require_encoded(x, self._final.task.read_rows)
             future = self._batcher.submit(x, len(x))
@@ -127,7 +130,8 @@ class Service:
         try:
             if not isinstance(rows, list | bytes):  # a string would name a file of this machine
                 raise DataError("`rows` must be a list of at least one object", EXAMPLE)
-            found = predictor.read_inputs(self._final, rows)
+            with accepting(self._accepted):
+                found = predictor.read_inputs(self._final, rows)
         except QuorateError:
             self.latencies.record_failure()
             raise

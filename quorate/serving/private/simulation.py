@@ -5,6 +5,7 @@ The simulation gives the predicted classes, and their cost on given machines and
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import zip_longest
 
@@ -14,7 +15,6 @@ from torch import Tensor, nn
 from quorate.core.cluster import Cluster
 from quorate.core.errors import DataError, RunError
 from quorate.core.units import size
-from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.privacy.private_prediction import layers
@@ -162,8 +162,11 @@ def _with_measured_speed(cluster: Cluster) -> Cluster:
     return cluster.model_copy(update={"seconds_per_sample": "measured", "node": nodes, "event": ()})
 
 
-def offer(final: Final) -> Offer:
+def offer(final: Final, log: Callable[[str], None] = lambda text: None) -> Offer:
     """Check that a run's model suits private prediction, and return it as the owner's `Offer`.
+
+    Args:
+        log: Receives the number of test inputs whose class the rounding changes, if there are a few.
 
     Raises:
         RunError: naming a layer that is not supported, or that computes too large numbers; or if the test data
@@ -181,7 +184,8 @@ def offer(final: Final) -> Offer:
     if is_single:
         require_binary_classifier(final)
     batch = batch_size(final.module, x)
-    require_same_classes(final.module, x, batch)
+    if note := require_same_classes(final.module, x, batch):
+        log(note)
     return Offer(final.module, tuple(x.shape[1:]), batch, float(x.abs().max()))
 
 
@@ -225,10 +229,10 @@ def require_test_data(final: Final) -> None:
 
 
 @torch.no_grad()
-def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> None:
+def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> str:
     """Check that fixed-point rounding keeps the model's predicted classes, which a client can't check itself.
 
-    Warns if a few differ.
+    Returns a note if a few differ, as near ties do; otherwise "".
 
     Args:
         x: The model's test inputs (n, ...).
@@ -241,7 +245,7 @@ def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> None:
     for part in x.split(batch):
         plain = model(part.clone())  # which may work in place
         if plain.dim() != 2 and plain.numel() != len(part):
-            return  # the protocols refuse such a model
+            return ""  # the protocols refuse such a model
         changed += int((compute_rounded_outputs(parts, part).argmax(1) != choose_classes(model, plain)).sum())
     problem = (
         f"private prediction changes the class of {changed} of {len(x)} test inputs: it rounds weights and values to"
@@ -249,8 +253,7 @@ def require_same_classes(model: nn.Module, x: Tensor, batch: int) -> None:
     )
     if changed > max(1, _MOST_CHANGED * len(x)):
         raise RunError(problem, "train with inputs scaled to about 1, so that the weights are not tiny; remove hooks")
-    if changed:
-        issue_warning(Unresolved(problem))
+    return problem if changed else ""
 
 
 @torch.no_grad()

@@ -14,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 from torch import Tensor
 
 from quorate.core import limits
+from quorate.core.doubts import resolve_notes
 from quorate.core.errors import DataError, RunError
 from quorate.tasks import Task
 from quorate.tasks.columns import normalize_name
@@ -125,7 +126,8 @@ def read_table(path: Path, description: bytes | None) -> NewRows:
 
     options = SplitOptions(before_0_6=schema.before_0_6, before_0_8=schema.before_0_8, before_0_10=schema.before_0_10)
     with use_old_reading(schema.old_reading), use_split_options(options):
-        return encode_new_rows(read, schema.features)
+        rows = encode_new_rows(read, schema.features)
+    return rows._replace(notes=resolve_notes(rows.notes))
 
 
 def require_labels(rows: NewRows, classes: Tensor) -> None:

@@ -10,7 +10,7 @@ import json
 from collections.abc import Collection, Mapping, Sequence
 
 from quorate.core.errors import DataError
-from quorate.core.warning_kinds import DataLimit, Unresolved, WarningText
+from quorate.core.warning_kinds import DataLimit, WarningText
 from quorate.statistics.advice import name_event
 from quorate.statistics.checks.findings import Finding
 from quorate.statistics.disclosure.answers.profiles import LEAST_PEOPLE
@@ -57,13 +57,13 @@ _FAULTS = {
     "duplicates": "Many rows equal another one {where}. If they were exported twice, remove the copies.",
     "overlaps": "Periods of one `group` overlap {where}. If it is one person, correct them, or that time counts twice.",
     "unmatched": "`rows` lists `{column}`, which no or very few rows have {where}. Check its spelling, or its label.",
+    "coded": "`{column}` has few values {where}, and counts as a number. If they are codes, name one as {event}.",
 }
 _LIMITS = {
     "missing": "`{column}` is missing much more often {where} than elsewhere, which can bias the estimates.",
     "no outcome": "The outcome `{column}` is missing in many rows {where}, which can bias the estimates.",
     "blank groups": "The `group` is blank in some rows {where}. Each of them counts as a person of its own.",
     "leak": "`{column}` may give the outcome away {where}. If it is known only afterwards, leave it out.",
-    "coded": "`{column}` has few values {where}, and counts as a number. If they are codes, name one as {event}.",
 }
 
 
@@ -117,7 +117,7 @@ def _describe(findings: Sequence[Finding], names: Mapping[int, str], schema: Sch
             values="values = {...}",
             event=name_event(schema),
         )
-        texts.append(Unresolved(text) if kind in _FAULTS or kind == "coded" else DataLimit(text))
+        texts.append(DataLimit(text))
     return texts
 
 

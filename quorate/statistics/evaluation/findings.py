@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from quorate.core.warning_kinds import Unresolved, WarningText
+from quorate.core.warning_kinds import WarningText
 from quorate.statistics import Answers, Disclosure
 from quorate.statistics.disclosure.answers import metric_reports
 from quorate.statistics.disclosure.answers.metric_reports import (
@@ -40,12 +40,14 @@ class Findings(NamedTuple):
 
     Args:
         is_seen: Whether a site has found training rows among its test rows.
+        is_complete: Whether all rows had a finite prediction.
     """
 
     pooled: Performance
     by_site: dict[int, Performance]
     warnings: tuple[WarningText, ...] = ()
     is_seen: bool = False
+    is_complete: bool = True
 
 
 def _explain_withheld(
@@ -113,8 +115,7 @@ def publish(
         note = _explain_withheld(report, applying, own_limits, covered)
         by_site[site] = _to_performance(report, has_events, note)
     curves = {"roc": roc, "calibration": calibration} if metric_reports.allows_measures(total, limits) else {}
-    if answers.total["incomplete"] > 0.5:
-        warnings = (*warnings, Unresolved("Rows without a finite prediction are left out of this evaluation."))
+    is_complete = bool(answers.total["incomplete"] < 0.5)
     note = _explain_withheld(pooled, total, limits)
     is_seen = any(map(metric_reports.has_seen_rows, answers.by_site.values()))
-    return Findings(_to_performance(pooled, has_events, note, **curves), by_site, warnings, is_seen)
+    return Findings(_to_performance(pooled, has_events, note, **curves), by_site, warnings, is_seen, is_complete)

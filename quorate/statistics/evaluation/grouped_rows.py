@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import DataLimit
 from quorate.statistics.inputs.predictions import Outcome
 from quorate.statistics.results import Performance, Validation
 
@@ -42,7 +42,7 @@ def label_grouped_rows(
     method = f"{validation.method} {change}"
     if has_groups and outcome != "survival":
         method += " These sites replaced people by equally large clusters of similar rows, which widens intervals."
-    warning = Unresolved(f"{change} For the metrics of the true rows, run it again.")
+    warning = DataLimit(f"{change} For the metrics of the true rows, run it again.")
     update = {
         "pooled": _label(validation.pooled, size),
         "by_site": by_site,

@@ -7,7 +7,7 @@ from typing import Literal
 
 from scipy import special
 
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import DataLimit, Expense
 from quorate.statistics.evaluation.findings import Findings
 from quorate.statistics.evaluation.histogram import TOLERANCE
 from quorate.statistics.inputs.predictions import Outcome
@@ -68,9 +68,14 @@ _DESIGNS: dict[Design, str] = {
         f" {_OVERLAP}"
     ),
 }
-_SEEN = Unresolved(
+_SEEN = DataLimit(
     "Test rows repeat training rows, so the metrics are optimistic, and can't show whether federating helps. Remove"
     " the copies; or leave out the test data, and set `held_out = 0.2` in [program], or `test = 0.2` for a table."
+)
+_UNFITTED = DataLimit("Rows without a finite prediction are left out of this evaluation.")
+_NOT_FINITE = Expense(
+    "The model has no finite prediction for some rows. It gets no metrics, since those of the other rows would flatter"
+    " it. Look for NaN in its weights and in the data."
 )
 _CHANCE = {"auc": 0.5, "concordance": 0.5, "calibration_slope": 0.0}
 
@@ -104,16 +109,28 @@ def _allow_for_overlap(performance: Performance, share: float) -> Performance:
     return performance.model_copy(update={"measures": measures})
 
 
+def _drop_measures(performance: Performance) -> Performance:
+    note = performance.note or "no metrics: some predictions are not finite"
+    return Performance(rows=performance.rows, events=performance.events, note=note)
+
+
 def summarize(
     found: Findings, outcome: Outcome, design: Design, has_groups: bool, threshold: float, folds: int | None
 ) -> Validation:
     """Build the `Validation` result from the findings, adjusting intervals for the design and describing the method."""
     pooled, by_site = found.pooled, found.by_site
     warnings = found.warnings
+    is_refitted = design in ("cross_validation", "leave_one_site_out")
     if design == "held_out" and found.is_seen:
         design = "overlapping"
         warnings = (_SEEN, *warnings)
-    if design in ("cross_validation", "leave_one_site_out"):
+    if not found.is_complete and is_refitted:  # a model can't be fitted without its few events
+        warnings = (*warnings, _UNFITTED)
+    elif not found.is_complete:
+        warnings = (*warnings, _NOT_FINITE)
+        pooled = _drop_measures(pooled)
+        by_site = {site: _drop_measures(each) for site, each in by_site.items()}
+    if is_refitted:
         pooled = _allow_for_overlap(pooled, 1.0)
     if design == "cross_validation" and pooled.rows:
         by_site = {site: _allow_for_overlap(each, (each.rows or 0) / pooled.rows) for site, each in by_site.items()}

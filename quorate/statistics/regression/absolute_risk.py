@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate.core.errors import DataError
-from quorate.core.warning_kinds import DataLimit, Unresolved, WarningText
+from quorate.core.warning_kinds import DataLimit, WarningText
 from quorate.statistics import Answers, Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics.advice import name_setting
 from quorate.statistics.base import SingleQuery
@@ -154,7 +154,7 @@ class _RiskTable:
             if not design.settings.before_0_10:
                 raise DataError(problem, _RISK_FROM.format(name_setting(design.schema, "risk_at")))
             self.warnings.append(
-                Unresolved(f"This study began before version 0.10, and keeps its risks, although {problem}.")
+                DataLimit(f"This study began before version 0.10, and keeps its risks, although {problem}.")
             )
 
     def withhold(self, index: int, reason: str) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from quorate.core.warning_kinds import DataLimit, Expense, Unresolved, WarningText
+from quorate.core.warning_kinds import DataLimit, Expense, WarningText
 from quorate.statistics.advice import name_model_terms, name_person
 from quorate.statistics.inputs.design import MAX_ROUNDS
 from quorate.statistics.regression.few_groups import has_few_groups, is_corrected
@@ -59,7 +59,7 @@ def _check_maximum(fit: Fit, inference: Inference, labels: Labels, min_cell: int
         remedy = "Raise `max_rounds` in [program]."
         if problem.design.settings.max_rounds >= MAX_ROUNDS:
             remedy = "Extreme values can be the cause. Raise `ridge` in [program], which shrinks the estimates."
-        yield Unresolved(f"The fit has not converged in {fit.rounds} rounds, so no estimates are given. {remedy}")
+        yield Expense(f"The fit has not converged in {fit.rounds} rounds, so no estimates are given. {remedy}")
     elif status == "separated":
         sums = problem.products[0, problem.columns]
         spread = np.sqrt(np.maximum(np.diag(problem.products)[problem.columns] - sums**2 / problem.rows, 0.0))
@@ -105,12 +105,12 @@ def _check_earlier_defaults(fit: Fit) -> Iterator[WarningText]:
         return
     start = "This study began before version 0.10, and keeps that version's"
     if has_unknown_origin(design, fit.moments):
-        yield Unresolved(
+        yield DataLimit(
             f"{start} assumption that each of a person's rows is at risk from time 0. A new run asks about that."
         )
     is_model_based = design.family == "poisson" and not design.schema.has_groups and design.settings.robust is None
     if is_model_based or (design.schema.has_groups and has_few_groups(fit)):
-        yield Unresolved(f"{start} standard errors, which can be too small. A new run corrects them.")
+        yield DataLimit(f"{start} standard errors, which can be too small. A new run corrects them.")
 
 
 def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[WarningText]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from quorate.core.settings import StudySettings
-from quorate.core.warning_kinds import Expense, Unresolved, WarningText
+from quorate.core.warning_kinds import DataLimit, Expense, WarningText
 from quorate.statistics import cohort, survival
 from quorate.statistics.advice import locate_min_cell, name_screened_terms, name_setting
 from quorate.statistics.inputs.recoding import Recoding
@@ -19,7 +19,7 @@ NO_MEDIANS = (
     " approval. Its log has the command `quorate federation approve` for it; then `quorate federation repeat` gives"
     " them."
 )
-GROUPED_MEDIANS = Unresolved(
+GROUPED_MEDIANS = DataLimit(
     "Medians and quartiles are approximate: the study began with sites of version 0.6, which counted the values of"
     " groups of people. For exact ones, run the study again."
 )
@@ -32,7 +32,7 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
         because = ", and ".join(reasons)
         if recoding.is_dropped(index):
             hint = _suggest_keeping(variable, schema)
-            yield Unresolved(f"`{variable.name}` is left out, because {because}. No result is adjusted for it. {hint}")
+            yield DataLimit(f"`{variable.name}` is left out, because {because}. No result is adjusted for it. {hint}")
             continue
         names = (*variable.categories, cohort.OTHER)
         merges = []

@@ -19,6 +19,7 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 from torch import Tensor
 
 from quorate.core import limits
+from quorate.core.doubts import Doubt, DoubtNote
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.derived import compute_derived, count_derived, limit_smoothly, parse_holiday
@@ -36,6 +37,10 @@ MOST_CATEGORIES = 32
 MOST_CLASSES = 100
 FEW = 20
 """The largest number of distinct integers for which a target column is treated as classes."""
+LEAST = 5
+"""The minimum number of an owner's rows with a category for the owner to disclose the category's name."""
+OFTEN = 0.05
+"""The fraction of the rows from which a category counts as common."""
 _DOUBTFUL = 0.2  # fraction of a target's rows from which a marker such as `NA` may be a class
 LIMIT = 3.0
 """The bound on the absolute value of a softly clipped input."""
@@ -257,8 +262,18 @@ def list_surprises(columns: ByName[Column], features: Sequence[Feature]) -> list
             others = as_text(column).filter(_category_indices(column, feature) == len(feature.categories))
             if names := _distinct_by_frequency(others.rename("name")):
                 shown = ", ".join(map(excerpt, names[:3])) + ", ..." * (len(names) > 3)
-                notes.append(f"`{feature.name}`: unknown categories in {len(others):,} {of_all}: {shown}")
+                text = f"`{feature.name}`: unknown categories in {len(others):,} {of_all}: {shown}"
+                is_common = (others == names[0]).sum() >= max(LEAST, OFTEN * len(column.values))
+                if is_common or 1 < column.values.count() == others.count():  # too many for the training to have missed
+                    text = DoubtNote.create(Doubt.CATEGORIES, text, _suggest_known_category(feature, names[0]))
+                notes.append(text)
     return notes
+
+
+def _suggest_known_category(feature: Feature, unknown: str) -> str:
+    spelling = f'values = {{{toml_key(unknown)} = "..."}} for another spelling'
+    gap = f"missing = [{json.dumps(unknown, ensure_ascii=False)}] to treat it as a missing value,"
+    return setting_hint(f"{spelling}, or {gap}", feature.name, "a site.toml beside the rows")
 
 
 def build_classes(name: str, classes: Sequence[str]) -> Feature:

@@ -34,12 +34,11 @@ from quorate.tasks.columns.encoding import (
     require_clear_markers,
     sort_classes,
 )
+from quorate.tasks.columns.encoding import LEAST as LEAST
 from quorate.tasks.columns.kinds import _SERIAL_DATES, Column
 from quorate.tasks.columns.order import decode_order, encode_order, restrict_order, unite_orders
 from quorate.tasks.columns.spellings import normalize_cell
 
-LEAST = 5
-"""The minimum number of an owner's rows with a category for the owner to disclose the category's name."""
 _FINE, _FEW = 200, 16  # ranges of equal width, between the outer percentiles; the second with noise
 RECOUNTS = 3
 """The maximum number of further counting passes after the second one; see `sharpen`."""

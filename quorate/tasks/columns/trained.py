@@ -13,7 +13,9 @@ from typing import Any
 import polars as pl
 from pydantic import BaseModel
 
+from quorate.core.doubts import Doubt, DoubtNote
 from quorate.core.errors import DataError
+from quorate.core.log import Notice
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.common_units import convert_column, suggest_conversion
 from quorate.tasks.columns.conversions import is_same_unit
@@ -106,7 +108,7 @@ class TrainedColumns(BaseModel):
         for name in names:
             orders = [each.notations.get(name, "") for each in (self, new)]
             if all(each.endswith("first") for each in orders) and orders[0] != orders[1]:
-                yield f"`{name}` is read as {orders[1]}, but was {orders[0]} in the training"
+                yield Notice(f"`{name}` is read as {orders[1]}, but was {orders[0]} in the training")
 
     def require_same_units(self, new: TrainedColumns, names: Iterable[str], site: str) -> None:
         """Raise `DataError` if the cells of a named column have another unit in a new table, and no other factor."""
@@ -163,8 +165,9 @@ def list_far_values(columns: ByName[Column], features: Iterable[Feature], ranges
     notes = []
     for feature in features:
         if feature.kind != "category":
-            what = "far outside the training range" if feature.name in ranges else "far from the training median"
-            far = describe_values_outside(columns[feature.name], *find_usual_range(feature, ranges), what)
+            is_range = feature.name in ranges
+            what = "far outside the training range" if is_range else "far from the training median"
+            far = describe_values_outside(columns[feature.name], *find_usual_range(feature, ranges), what, is_range)
             notes += far or _describe_dates_beyond_ramps(columns[feature.name], feature)
     return notes
 
@@ -189,8 +192,15 @@ def find_usual_range(feature: Feature, ranges: Mapping[str, Any]) -> tuple[float
     return low, high
 
 
-def describe_values_outside(column: Column, low: float, high: float, what: str) -> list[str]:
-    """Return a note if a column has numbers or dates outside of bounds."""
+def describe_values_outside(column: Column, low: float, high: float, what: str, is_range: bool = True) -> list[str]:
+    """Return a note if a column has numbers or dates outside of bounds.
+
+    Later dates and the tail of a distribution are to be expected. The note is a doubt if most numbers are outside, as
+    with another unit, or if a single number is outside repeatedly, as a code for "missing" is.
+
+    Args:
+        is_range: Whether the bounds enclose the training's values. Otherwise, one value outside may be a usual one.
+    """
     if column.values.dtype != pl.Float64:
         return []
     rows = (~column.values.is_between(low, high)).fill_null(False).arg_true()
@@ -198,4 +208,12 @@ def describe_values_outside(column: Column, low: float, high: float, what: str) 
         return []
     value = "the date" if column.kind == "date" else f"{column.values[rows[0]]:g}"
     count = f"{len(rows):,} of {len(column.values):,} rows"
-    return [f"`{column.name}` is {what} in {count}, such as {value} in data row {rows[0] + 1}"]
+    text = f"`{column.name}` is {what} in {count}, such as {value} in data row {rows[0] + 1}"
+    is_single = column.values.gather(rows).n_unique() == 1
+    is_most = 2 * len(rows) > column.values.count()
+    is_unit = is_most and (is_range or not is_single)
+    is_code = is_range and is_single and len(rows) > 1
+    if column.kind == "date" or not (is_unit or is_code):
+        return [text]
+    settings = "factor = ... for another unit, or missing = [...] for a code,"
+    return [DoubtNote.create(Doubt.SCALE, text, setting_hint(settings, column.name, "a site.toml beside the rows"))]

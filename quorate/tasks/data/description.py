@@ -15,6 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from torch import Tensor
 
 from quorate.core.prng import Rand
+from quorate.core.release_rules import ReleaseRules
 from quorate.tasks.data import Data
 from quorate.tasks.data_gate.stand_ins import find_stand_ins
 from quorate.tasks.people.origins import select_origins
@@ -81,14 +82,19 @@ class Difference(NamedTuple):
         public: a description that may be shared: it names the column, but no value.
         problem: the description with the values, for the site itself.
         hint: what to do.
-        how: the severity. "impossible": no model can be trained on both; "unlikely": almost certainly a mistake; "odd":
-            worth a look.
+        how: the severity. "impossible": no model can be trained on both; "unlikely": almost certainly a mistake;
+            "suspect": probably one; "odd": what different populations also show.
     """
 
     public: str
     problem: str
     hint: str
-    how: Literal["impossible", "unlikely", "odd"]
+    how: Literal["impossible", "unlikely", "suspect", "odd"]
+
+
+def judge_by_rules(found: Sequence[Difference], rules: ReleaseRules) -> list[Difference]:
+    """Return differences with their severity in a run; one that began before 0.10 admits suspect data."""
+    return [each._replace(how="odd") if each.how == "suspect" and rules.before_0_10 else each for each in found]
 
 
 def describe(data: Data, rows: Tensor | None = None, *, shared: bool = True) -> Description | None:
@@ -243,18 +249,17 @@ def _compare_scale(own: Column, others: Column) -> Difference | None:
     if not min(widths) > 0:  # a constant, such as the number of the site
         return None
     is_far = max(low - their_high, their_low - high) > max(widths)
-    if not is_far and estimate_unit_factor(own.quantiles, others.quantiles) is None:
+    is_proportional = estimate_unit_factor(own.quantiles, others.quantiles) is not None
+    if not is_far and not is_proportional:
         return None
     text = (
         f"most values of `{own.name}` are from {low:g} to {high:g} here, but from {their_low:g} to {their_high:g} there"
     )
     factor = _magnitude(own.quantiles) / _magnitude(others.quantiles)
-    return Difference(
-        f"`{own.name}` has a different scale",
-        text,
-        "use the unit of the others",
-        "unlikely" if max(factor, 1 / factor) >= OTHER_UNIT else "odd",
-    )
+    found = Difference(f"`{own.name}` has a different scale", text, "use the unit of the others", "unlikely")
+    if max(factor, 1 / factor) >= OTHER_UNIT:
+        return found
+    return found._replace(how="suspect" if is_proportional else "odd")
 
 
 def estimate_unit_factor(own: Quantiles, others: Quantiles) -> float | None:

@@ -18,7 +18,7 @@ from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.coarse_counts import coarsen_columns
 from quorate.tasks.columns.common_units import convert_columns
 from quorate.tasks.columns.description import format_day
-from quorate.tasks.columns.encoding import HOLDS, Feature, as_text
+from quorate.tasks.columns.encoding import HOLDS, OFTEN, Feature, as_text
 from quorate.tasks.columns.kinds import FEW, Column
 from quorate.tasks.columns.shared import _NO_VALUES, LEAST, SharedColumn, count_rows, quantiles, split_counts_by_column
 from quorate.tasks.data.description import OTHER_UNIT, Difference, estimate_unit_factor
@@ -27,7 +27,6 @@ from quorate.tasks.data_gate.column_settings import setting_hint, suggest_values
 LEAST_SITES = 3
 """The minimum number of sites for a comparison; with two, each could derive the other's counts."""
 _LEAST_ROWS = 20  # that are compared
-_OFTEN = 0.05  # fraction of the rows from which a category counts as common
 _STRANGE = 0.2  # share of numbers that the others don't have at all
 _MISSING = 0.3  # difference of the shares of missing values
 _HEAP = 0.02  # fraction of the rows from which a repeated outlier may be a code for a missing value
@@ -145,9 +144,9 @@ def _find_sentinel_value(column: Column, numbers: np.ndarray, where: str) -> lis
             is_far = gap > np.ptp(np.quantile(rest, [0.25, 0.75]))
         else:
             is_far = gap > np.ptp(rest) > 0 and re.fullmatch(r"-?9+", f"{value:g}") is not None
-        found += (
-            [_describe_repeated_value(column, numbers, value, ", far from all other values", where)] if is_far else []
-        )
+        if is_far:
+            heap = _describe_repeated_value(column, numbers, value, ", far from all other values", where)
+            found.append(heap._replace(how="suspect") if value else heap)  # many amounts are truly 0
     return found
 
 
@@ -202,7 +201,7 @@ def _compare_numbers(
             is_unit = max(factor, 1 / factor) >= OTHER_UNIT
             hint = f"the others' values are about {_format_two_digits(1 / factor)} times yours; if the unit differs, "
             hint += setting_hint("the exact conversion as factor = ...", name, where)
-            yield Difference(public, problem, hint, "unlikely" if is_unit else "odd")
+            yield Difference(public, problem, hint, "unlikely" if is_unit else "suspect")
     yield from _find_sentinel_value(exact, numbers, where)
     values, rows = np.unique(numbers, return_counts=True)
     mode = values[rows.argmax()]
@@ -224,7 +223,8 @@ def _compare_numbers(
         share = strange.sum() / mine[:-1].sum()
         problem = f"{share:.0%} of your `{name}` are values that the others don't have, such as {text}"
         hint = setting_hint(f'values = {{{toml_key(text)} = "..."}}', name, where)
-        yield Difference(f"`{name}` has other values", problem, hint, "odd")
+        is_recoded = (mine[:-1] > 0).sum() == (others[:-1] > 0).sum() > 1
+        yield Difference(f"`{name}` has other values", problem, hint, "suspect" if is_recoded else "odd")
     if not least <= middle <= most:
         how = 'date = "day first" or date = "month first"' if agreed.kind == "date" else "factor = ..."
         yield Difference(public, problem, setting_hint(how, name, where), "odd")
@@ -236,7 +236,7 @@ def _compare_categories(agreed: SharedColumn, mine: np.ndarray, others: np.ndarr
         return
     names, rows, their_rows = np.array(agreed.categories, dtype=object), mine[:-1].sum(), others[:-1].sum()
     shares, theirs = mine[: len(names)] / rows, others[: len(names)] / their_rows
-    own, usual = shares >= _OFTEN, theirs >= _OFTEN
+    own, usual = shares >= OFTEN, theirs >= OFTEN
     unknown = names[own & (theirs == 0) & (shares * their_rows >= LEAST)]  # few rows lack a category by chance
     lacking = names[usual & (shares == 0) & (theirs * rows >= LEAST)]
     if not len(unknown):

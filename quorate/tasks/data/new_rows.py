@@ -10,8 +10,8 @@ import polars as pl
 import torch
 from torch import Tensor
 
+from quorate.core.doubts import Doubt, DoubtNote
 from quorate.core.errors import DataError
-from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
@@ -101,10 +101,11 @@ def read_new_rows(path: Path, train: Data) -> NewRows:
         rows = read_rows(path.parent, path.name, new_for=path.parent, needed=needed)  # names a wrong cell
     found = [_column_as_floats(rows.columns[name]) for name in needed]
     x = torch.stack([torch.from_numpy(each.to_numpy().copy()) for each in found if each is not None], dim=1)
+    notes = list(rows.notes)
     if not train.absent:
-        _warn_if_scale_differs(x, train.columns, train.x.nan_to_num().abs().amax(0))
+        notes += list_large_columns(x, train.columns, train.x.nan_to_num().abs().amax(0))
     x = x.long() if not train.x.is_floating_point() and bool((x == x.round()).all()) else x
-    return NewRows(x, None, *find_key_column(rows.columns, needed), notes=rows.notes)
+    return NewRows(x, None, *find_key_column(rows.columns, needed), notes=notes)
 
 
 def find_key_column(columns: ByName[Column], used: Collection[str], usual: str = "") -> tuple[str, list[str]]:
@@ -137,14 +138,18 @@ def _column_as_floats(column: Column) -> pl.Series | None:
     return None if is_other else values.fill_null(float("nan"))
 
 
-def _warn_if_scale_differs(x: Tensor, columns: Sequence[str], usual: Tensor) -> None:
-    """Warn if a column is on another scale than in the training data, which may have been normalised."""
-    most = x.nan_to_num().abs().amax(0)
-    far = (most > _FAR * usual).nonzero()
-    if len(far):
-        name, reached, known = columns[int(far[0])], float(most[far[0]]), float(usual[far[0]])
-        text = (
-            f"`{name}` reaches {reached:g}, but at most {known:.3g} in the training data: normalise the columns in the"
-            " same way"
-        )
-        issue_warning(Unresolved(text), stacklevel=3)
+def list_large_columns(x: Tensor, columns: Sequence[str], usual: Tensor) -> list[str]:
+    """Return a note on each column of x (n, d) that far exceeds the largest absolute values (d,) of the training.
+
+    If most of a column's values do so, it is on another scale, as when only the training data were normalised.
+    """
+    sizes = x.nan_to_num().abs()
+    notes = list[str]()
+    for name, column, known in zip(columns, sizes.T, usual.tolist(), strict=False):
+        far = int((column > _FAR * known).sum())
+        text = f"`{name}` reaches {float(column.max()):g}, but at most {known:.3g} in the training data"
+        if known and 2 * far > int(column.count_nonzero()):
+            notes.append(DoubtNote.create(Doubt.SCALE, text, "normalise the columns in the same way"))
+        elif far:
+            notes.append(text)
+    return notes

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.errors import DataError
+from quorate.core.log import Notice
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.common_units import convert_columns
 from quorate.tasks.columns.conditions import apply_conditions
@@ -52,7 +53,7 @@ class TableReader(Preprocessing):
         read = self._open(path)
         with self.source.reading():
             found = encode_new_rows(read, self.features, self.roles, self._ranges)
-            notes = [*found.notes, *self._note_rows_outside_conditions(read), *self.remarks]
+            notes = [*found.notes, *self._note_rows_outside_conditions(read), *map(Notice, self.remarks)]
         return self.describe_outputs(found._replace(notes=notes))
 
     def _open(self, path: Path) -> Callable[..., Rows]:
@@ -156,7 +157,7 @@ def encode_new_rows(
         y, known = targets(outcome, features[-1])
         y = y if len(known) == len(rows) else None
         if 0 < len(known) < len(rows):
-            notes.append(f"no metrics: only {len(known):,} of {len(rows):,} rows have `{features[-1].name}`")
+            notes.append(Notice(f"no metrics: only {len(known):,} of {len(rows):,} rows have `{features[-1].name}`"))
     classes, x = features[-1].categories or None, inputs(rows.columns, features[:-1])
     keys = find_key_column(rows.columns, needed) if roles is None else _find_keys(rows.columns, list(needed), roles)
     return NewRows(x, y, *keys, classes, logits=classes is not None, notes=notes)

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError
+from quorate.core.log import Notice
 from quorate.tasks import Data, Task
 from quorate.tasks.columns.earlier_runs import began_before_0_10
 from quorate.tasks.data.new_rows import NewRows
@@ -67,7 +68,7 @@ class RegressionReader(TableReader):
         if self._matrix is not None:
             columns = restore_columns(self._matrix, self.features[:-1], found.x)
             require_finite(self._matrix.formula.atoms, columns, "correct these rows, or leave their cells empty")
-        return found._replace(notes=[*found.notes, *self._describe_missing(found.x), *self.notes])
+        return found._replace(notes=[*found.notes, *self._describe_missing(found.x), *map(Notice, self.notes)])
 
     def _require_unknown_sites(self, path: Path) -> None:
         """Raise `DataError` if new rows name their site, whose intercept the model does not have."""

@@ -16,7 +16,7 @@ import numpy as np
 import polars as pl
 
 from quorate.core.errors import DataError
-from quorate.core.warning_kinds import Unresolved, WarningText
+from quorate.core.warning_kinds import DataLimit, WarningText
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns.earlier_runs import began_before_0_10
 from quorate.tasks.columns.encoding import as_text
@@ -83,7 +83,7 @@ def require_known_people(rows: Selection, tested: Selection | None, roles: Roles
     if found is None:
         return []
     if began_before_0_10():
-        return [Unresolved(f"{found.problem}; in a new run, {found.hint}")]
+        return [DataLimit(f"{found.problem}; in a new run, {found.hint}")]
     raise found
 
 

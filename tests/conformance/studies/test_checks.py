@@ -192,7 +192,7 @@ def test_a_doubtful_reading_of_the_recipe_is_named(values, task, text, way, tmp_
     rows = make_rows(0, "logistic", [120] * 3)
     rows["y"] = np.resize(values, len(rows))
     tables = {"task": {"formula": "y ~ age", **task}}
-    if "rows" in task:
+    if "rows" in task or "codes" in text:
         assert text in " ".join(list_findings(way, tmp_path, rows, tables))
     else:
         study = way(tmp_path, rows, tables)

@@ -67,7 +67,8 @@ def test_counts_have_noise_and_are_charged_if_dp_sgd_protects_each_row(tmp_path,
 
 
 @pytest.mark.slow
-def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again(tmp_path, identities):
+@pytest.mark.parametrize("factor", [1000, 2.2])
+def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again(tmp_path, identities, factor):
     recipe = table_recipe(tmp_path)
 
     async def main():
@@ -80,14 +81,14 @@ def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again
             others = [asyncio.create_task(join(number)) for number in (0, 1)]
             with pytest.raises(DataError) as error:
                 await join(2)
-            (tmp_path / "s2" / "site.toml").write_text("[columns.age]\nfactor = 0.001")
+            (tmp_path / "s2" / "site.toml").write_text(f"[columns.age]\nfactor = {1 / factor}")
             results = [await join(2), *await asyncio.gather(*others), await it.server]
             return error.value, results, it.log
 
     for number in range(3):
-        write_table(tmp_path / f"s{number}", number, factor=1000 if number == 2 else 1)
+        write_table(tmp_path / f"s{number}", number, factor=factor if number == 2 else 1)
     error, results, log = asyncio.run(asyncio.wait_for(main(), 100))
-    assert "don't fit the others': your `age` has a median of 5" in error.problem
+    assert "don't fit the others': your `age` has a median of" in error.problem
     assert "factor = ... below [columns.age] in site.toml" in error.hint
     assert "client `c2` (2) may not fit the others': `age` has a different scale" in "".join(log)
     assert results[-1]["steps"] == 20
@@ -101,10 +102,11 @@ def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again
 @pytest.mark.slow
 def test_the_run_keeps_the_differences_with_which_a_site_took_part(tmp_path, identities):
     for number in range(3):
-        write_table(tmp_path / f"s{number}", number, factor=2.2 if number == 2 else 1)
+        write_table(tmp_path / f"s{number}", number)
+    (tmp_path / "s2" / "site.toml").write_text('[columns.ward]\nvalues = {a = "own"}')
     federated(tmp_path, identities, table_recipe(tmp_path))
     warnings = json.loads((tmp_path / "run" / "run.json").read_text())["data_warnings"]
-    assert "the data of client `c2` (2) may not fit the others': `age` has a different scale" in warnings
+    assert "the data of client `c2` (2) may not fit the others': `ward` has other values" in warnings
 
 
 def test_a_site_that_returns_during_the_comparison_still_counts_as_having_left():

@@ -7,7 +7,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import quorate
-from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.errors import DataError
 from tests.runs.model.samples import train
 
 SCRIPT = """
@@ -58,10 +58,12 @@ def test_predict_takes_every_length(tmp_path):
 
 
 @pytest.mark.integration
-def test_length_that_no_compared_sample_has_gets_a_warning(tmp_path):
+def test_length_that_no_compared_sample_has_is_refused_unless_accepted(tmp_path):
     run = train_script(tmp_path, length="4")
-    with pytest.warns(QuorateWarning, match="another shape"):
-        run.predict(torch.arange(5)[None])
+    x = torch.arange(5)[None]
+    with pytest.raises(DataError, match="another shape"):
+        run.predict(x)
+    assert quorate.load(run.folder, accept=["shape"]).predict(x)["prediction"] == run.model(x).argmax(1).tolist()
 
 
 @pytest.mark.slow
@@ -88,6 +90,23 @@ def test_a_loop_keeps_the_only_known_length_and_warns(tmp_path, capsys):
     x = torch.arange(8).reshape(2, 4)
     torch.testing.assert_close(load_export(run.export(tmp_path / "m.pt2"), False)(x), run.model(x))
     assert "as the model does" in "".join(capsys.readouterr())
+
+
+class Branching(nn.Linear):
+    def forward(self, x):
+        return super().forward(x.mean(1) if x.shape[1] > 3 else x.sum(1))
+
+
+@pytest.mark.slow
+def test_an_onnx_file_refuses_the_sizes_of_a_branch_that_it_lacks(tmp_path):
+    rows = [(torch.rand(4, 3), row % 2) for row in range(8)]
+    data = DataLoader(rows, collate_fn=lambda batch: torch.utils.data.default_collate(batch))
+    run = quorate.simulate(Branching(3, 2), data, data, workers=1, steps=1, batch=1, out=tmp_path / "run")
+    exported = load_export(run.export(tmp_path / "m.onnx"), False)
+    x = torch.rand(2, 4, 3)
+    torch.testing.assert_close(exported(x), run.model(x))
+    with pytest.raises(Exception, match="invalid dimensions"):
+        exported(x[:, :2])
 
 
 def train_on_one_size(folder, pooled):

@@ -2,15 +2,17 @@
 
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import polars as pl
 import pytest
 
 import quorate
-from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.doubts import accepting
+from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.serving.endpoint import roles
 from quorate.serving.tiers.batching import BatchSettings
-from tests.commands import refusal
+from tests.commands import call, refusal
 from tests.runs.device_runs import FEDERATED
 from tests.runs.model.samples import TABLE, train, write_table
 
@@ -36,15 +38,49 @@ def test_files_frames_and_rows_give_the_same_columns(run, tmp_path):
 @pytest.mark.parametrize(
     ("change", "note"),
     [
-        ({"age": 999}, "`age` is far outside the training range in 1 of 1 rows, such as 999"),
+        ({"age": 999}, "`age` is far outside the training range in 1 of 2 rows, such as 999"),
         ({"ward": "north"}, "`ward`: unknown categories"),
     ],
 )
 def test_unusual_values_are_pointed_out(run, change, note):
     with pytest.warns(QuorateWarning, match=note):
-        run.predict([ROW | change])
+        run.predict([ROW | change, ROW])
     with roles.serve_whole_model(run.folder, None, None, BatchSettings()) as running:
-        assert note in running.service.predict_rows([ROW | change])[1]["notes"][0]
+        assert note in running.service.predict_rows([ROW | change, ROW])[1]["notes"][0]
+
+
+@pytest.mark.parametrize(
+    ("rows", "doubt"),
+    [
+        ([ROW | {"age": 999}], "scale"),
+        ([ROW | {"age": 12 * age} for age in (50, 60, 70)] + [ROW], "scale"),
+        ([ROW | {"age": 999}] * 2 + [ROW] * 9, "scale"),
+        ([ROW | {"ward": "E"}] * 5 + [ROW] * 20, "categories"),
+        ([ROW | {"ward": "E"}, ROW | {"ward": "W"}], "categories"),
+    ],
+    ids=["only row", "months", "code", "common category", "no known category"],
+)
+def test_inputs_of_another_meaning_are_refused_unless_accepted(run, rows, doubt, tmp_path, monkeypatch, capsys):
+    with pytest.raises(DataError, match=rf'--accept {doubt} .*accept=\["{doubt}"\]'):
+        run.predict(rows)
+    expected = quorate.load(run.folder, accept=[doubt]).predict(rows)["prediction"]
+
+    pl.DataFrame(rows).write_csv(tmp_path / "new.csv")
+    words = ("predict", run.folder, tmp_path / "new.csv", "--out", tmp_path / "out.csv")
+    assert call(monkeypatch, *words, "--accept", doubt) == 0
+    assert pl.read_csv(tmp_path / "out.csv", infer_schema=False)["prediction"].to_list() == expected
+    assert f"--accept {doubt}" in refusal(monkeypatch, capsys, *words, "--accept", "code")
+
+    with roles.serve_whole_model(run.folder, None, None, BatchSettings()) as running, pytest.raises(DataError):
+        running.service.predict_rows(rows)
+    served = roles.serve_whole_model(run.folder, None, None, BatchSettings())
+    with accepting([doubt]), served as running, ThreadPoolExecutor() as requests:
+        assert requests.submit(running.service.predict_rows, rows).result()[1]["label"] == expected
+
+
+def test_an_unknown_doubt_is_refused(run):
+    with pytest.raises(RecipeError, match="no value 'scales'"):
+        quorate.load(run.folder, accept=["scales"])
 
 
 def test_known_units_are_converted_and_others_are_refused(run):
@@ -69,7 +105,7 @@ def test_a_site_file_beside_new_rows_keeps_what_the_training_knew(tmp_path):
     assert run.predict(new / "t.csv") == expected
 
 
-def test_ambiguous_cells_are_read_as_in_the_training(tmp_path):
+def test_ambiguous_cells_are_read_as_in_the_training(tmp_path, capsys):
     rows = [f"{day:02d}/03/2021;{day % 9 + 1}.200,50;{day % 7}.5;{'ab'[day % 2]}" for day in range(1, 29)]
     (tmp_path / "t.csv").write_text("\n".join(["day;cost;lab;sick", *rows]))
     (tmp_path / "site.toml").write_text('[columns.lab]\nmissing = ["-99.9", "0.5"]')
@@ -77,8 +113,8 @@ def test_ambiguous_cells_are_read_as_in_the_training(tmp_path):
     expected = run.predict([{"day": "2021-03-04", "cost": 2500, "lab": None}])
     frame = pl.DataFrame({"day": "04/03/2021", "cost": "2.500", "lab": pl.Series([-99.9], dtype=pl.Float32)})
     assert run.predict(frame) == run.predict(frame.to_pandas()) == expected
-    with pytest.warns(QuorateWarning, match="`day` is read as month first, but was day first"):
-        run.predict([{"day": "03/22/2021", "cost": 2500, "lab": 1.5}])
+    run.predict([{"day": "03/22/2021", "cost": 2500, "lab": 1.5}])
+    assert "`day` is read as month first, but was day first" in capsys.readouterr().err
 
 
 def test_booleans_are_not_hashed_with_a_guessed_spelling(tmp_path):
@@ -151,18 +187,27 @@ def write_script(folder, name):
     return str(folder / "net.py")
 
 
-def test_a_change_of_imported_code_is_reported(tmp_path):
+def test_a_change_of_imported_code_is_refused_unless_accepted(tmp_path):
     run = train(tmp_path, task={"name": "script", "file": write_script(tmp_path, "changed")})
     (tmp_path / "changed_layers.py").write_text("from torch.nn import ReLU as Layer")
-    with pytest.warns(QuorateWarning, match="the code in `changed_layers.py` has changed"):
+    with pytest.raises(DataError, match="the code in `changed_layers.py` has changed"):
         _ = run.model
+    assert quorate.load(run.folder, accept=["code"]).export(tmp_path / "m.safetensors").exists()
+
+
+def test_comments_and_the_main_block_may_change(tmp_path):
+    run = train(tmp_path, task={"name": "script", "file": write_script(tmp_path, "commented")})
+    script = tmp_path / "net.py"
+    script.write_text(f'# A comment.\n{script.read_text()}\nif __name__ == "__main__":\n    print(model())\n')
+    assert run.model[0].weight.equal(run.parameters["0.weight"])
 
 
 def test_a_task_function_that_reads_data_says_so(tmp_path):
     run = train(tmp_path, task={"name": f"{write_script(tmp_path, 'reading')}:task"})
     (tmp_path / "scale").write_text("2")
-    with pytest.warns(QuorateWarning, match="has read other data"):
+    with pytest.raises(DataError, match="has read other data"):
         _ = quorate.load(run.folder).model
+    assert quorate.load(run.folder, accept=["data"]).model
     (tmp_path / "scale").unlink()
     with pytest.raises(DataError, match=r"scale.*builds its model together with its data"):
         _ = quorate.load(run.folder).model

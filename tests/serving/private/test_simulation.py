@@ -10,7 +10,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 from quorate.cli import federation_prediction
-from quorate.core.errors import QuorateError, QuorateWarning, RunError
+from quorate.core.errors import QuorateError, RunError
 from quorate.runs import final_model
 from quorate.serving.private import simulation
 from quorate.serving.private.simulation import batch_size
@@ -127,14 +127,13 @@ def test_a_model_whose_classes_would_change_is_refused():
     with model.register_forward_hook(lambda module, inputs, output: -output), pytest.raises(RunError, match="2 of 2"):
         simulation.require_same_classes(model, x, 8)
     model.weight.data *= 5e-6  # rounds to 0, so that the first class always wins
-    with pytest.warns(QuorateWarning, match="1 of 2 test inputs"):
-        simulation.require_same_classes(model, x, 8)
+    assert "1 of 2 test inputs" in simulation.require_same_classes(model, x, 8)
     with pytest.raises(RunError, match="10 of 20 test inputs"):
         simulation.require_same_classes(model, x.repeat(10, 1), 8)
 
 
 @pytest.mark.integration
-def test_the_rows_of_a_table_get_their_labels_and_a_real_owner_is_warned(tmp_path, monkeypatch, capsys):
+def test_the_rows_of_a_table_get_their_labels_and_a_real_owner_gets_a_note(tmp_path, monkeypatch, capsys):
     rows = [(f"row{i}", 5000 + i + 900 * (i % 2), ("low", "high")[i % 2]) for i in range(40)]
     lines = ["id,size,kind", *(",".join(map(str, row)) for row in rows)]
     (tmp_path / "t.csv").write_text("\n".join(lines))
@@ -150,8 +149,8 @@ def test_the_rows_of_a_table_get_their_labels_and_a_real_owner_is_warned(tmp_pat
     assert capsys.readouterr().out.split() == expected
     assert call(monkeypatch, *words, "--protocol", "three-party", "--out", tmp_path / "p.csv") == 0
     assert (tmp_path / "p.csv").read_text().split() == expected
-    with pytest.warns(QuorateWarning, match="must be encoded in the same way"):
-        federation_prediction._load_offer(tmp_path / "run", tmp_path, share_columns=False)
+    federation_prediction._load_offer(tmp_path / "run", tmp_path, share_columns=False)
+    assert "must be encoded in the same way" in capsys.readouterr().err
     (tmp_path / "t.csv").rename(tmp_path / "new.csv")
     assert "--data FOLDER" in refusal(monkeypatch, capsys, *words[:2], *words[3:])
     assert call(monkeypatch, *words[:2], tmp_path / "new.csv", *words[3:]) == 0

@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from quorate.cli.federation_prediction import _load_offer
-from quorate.core.errors import DataError, QuorateWarning, RunError
+from quorate.core.doubts import accepting
+from quorate.core.errors import DataError, RunError
 from quorate.runs import final_model
 from quorate.serving.prediction_protocols import PredictionProtocol
 from quorate.serving.private import federation
@@ -65,9 +66,9 @@ def test_a_table_gets_the_labels_of_plain_predict(protocol, folder, identities, 
 
 
 @pytest.mark.parametrize("protocol", PredictionProtocol)
-def test_nothing_is_shared_without_the_flag_and_only_the_client_gets_details(protocol, folder, identities):
-    with pytest.warns(QuorateWarning, match="--share-columns"):
-        offer = _load_offer(folder / "run", None, share_columns=False)
+def test_nothing_is_shared_without_the_flag_and_only_the_client_gets_details(protocol, folder, identities, capsys):
+    offer = _load_offer(folder / "run", None, share_columns=False)
+    assert "--share-columns" in capsys.readouterr().err
     given = {0: lambda schema: read_table(folder / "client/new.csv", schema).x, protocol.ranks - 1: offer}
     (client, *others), log = run(lambda: predicted(identities, given, protocol))
     assert "ask the owner to add --share-columns" in str(client)
@@ -83,6 +84,18 @@ def test_only_the_client_gets_the_text_of_its_encoder_s_exception(protocol, fold
     assert "patient 54321" in str(client)
     assert "ValueError" in str(others[-1])
     assert not any("patient" in str(each) for each in (*others, *log))
+
+
+@pytest.mark.parametrize("protocol", PredictionProtocol)
+def test_a_client_s_table_in_another_unit_is_refused_unless_accepted(protocol, folder, identities, tmp_path):
+    (tmp_path / "mg.csv").write_text("ward,grams\na,5000000\nb,5900000\n")
+    offer = _load_offer(folder / "run", None, share_columns=True)
+    given = {0: lambda schema: read_table(tmp_path / "mg.csv", schema).x[:1] * 0, protocol.ranks - 1: offer}
+    (client, *_), _ = run(lambda: predicted(identities, given, protocol))
+    assert "--accept scale" in str(client)
+    with accepting(["scale"]):
+        (client, *_), _ = run(lambda: predicted(identities, given, protocol))
+    assert len(client.classes) == 1
 
 
 def test_an_invalid_schema_is_refused(folder):

@@ -122,9 +122,9 @@ def test_a_site_judges_itself_if_only_the_server_asks_for_results_by_site(tmp_pa
 
 
 @pytest.mark.integration
-def test_a_training_names_the_column_with_another_unit(tmp_path):
+def test_a_training_names_the_column_with_another_range(tmp_path):
     tables = make_tables()
-    tables[1] = [row | {"age": 2.2 * row["age"]} for row in tables[1]]
+    tables[1] = [row | {"age": row["age"] / 12 + 100} for row in tables[1]]
     log = " ".join(run(tmp_path, TRAINING, tables).transcript.log)
     assert "`site-1` (1) may not fit the others': `age` has a different scale" in log
 

@@ -199,11 +199,13 @@ def test_sites_without_rows_or_with_constant_or_missing_predictions_are_no_error
     empty = Sample(*(None if part is None else part[:0] for part in full))
     constant = full._replace(predicted=np.full_like(full.predicted, 1 / 3))
     diverged = full._replace(predicted=np.full_like(full.predicted, np.nan))
-    found = evaluate_samples([empty, constant, diverged], outcome, Disclosure())
+    found = evaluate_samples([empty, constant], outcome, Disclosure())
     assert found.pooled.rows == 120
     assert "calibration_slope" not in found.pooled.measures
     assert found.by_site[0].note == "no rows to evaluate"
-    assert found.warnings == ("Rows without a finite prediction are left out of this evaluation.",)
+    found = evaluate_samples([full, diverged], outcome, Disclosure())
+    assert not any(each.measures for each in (found.pooled, *found.by_site.values()))
+    assert "no finite prediction for some rows" in found.warnings[-1]
     assert not evaluate_samples([empty], outcome).pooled.measures
 
 

@@ -44,9 +44,9 @@ def compared(data, others=SERVER):
     ("column", "change", "how"),
     [
         ("weight", lambda kg: 1000 * kg, "unlikely"),
-        ("weight", lambda kg: 2.2 * kg, "odd"),
+        ("weight", lambda kg: 2.2 * kg, "suspect"),
         ("height", lambda cm: cm / 100, "unlikely"),
-        ("temperature", lambda celsius: 1.8 * celsius + 32, "odd"),
+        ("temperature", lambda celsius: 1.8 * celsius + 32, "suspect"),
         ("glucose", lambda mmol: 18 * mmol, "unlikely"),
         ("weight", lambda kg: (kg - 75) / 12, "unlikely"),
         ("sex", lambda code: code + 1, "unlikely"),

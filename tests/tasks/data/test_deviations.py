@@ -2,10 +2,12 @@ import numpy as np
 import polars as pl
 import pytest
 
+from quorate.core.release_rules import ReleaseRules
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.shared import count_rows, disclose_columns, merge_schemas
+from quorate.tasks.data.description import judge_by_rules
 from quorate.tasks.data.deviations import (
     deviations,
     find_mixed_kind_columns,
@@ -74,6 +76,8 @@ def test_other_codes_are_named():
     assert each.hint == 'write values = {Ja = "yes", Nein = "no"} below [columns.sick] in site.toml'
     (each,) = found(site(0, sex=lambda sex: sex + 1))
     assert "such as 2" in each.problem
+    assert each.how == "suspect"
+    assert judge_by_rules([each], ReleaseRules.from_names(["before_0_10"]))[0].how == "odd"
     (each,) = found(site(0, ward=lambda ward: np.where(ward == "a", "d e", ward)))
     assert (each.how, each.hint[:30]) == ("odd", 'write values = {"d e" = "..."}')  # a ward of its own
 
@@ -117,10 +121,10 @@ def test_no_site_learns_of_few_rows():
         ("dose", lambda dose: np.r_[np.ones(150), dose[150:]], "is 1 in 150 of 300 rows"),
     ],
 )
-def test_constant_or_heaped_values_give_a_warning(name, change, problem):
+def test_constant_or_heaped_values_are_named(name, change, problem):
     (each,) = found(site(0, **{name: change}))
     assert problem in each.problem
-    assert each.how == "odd"
+    assert each.how == ("suspect" if "9 in" in problem else "odd")
     assert not any(character.isdigit() for character in each.public)
 
 

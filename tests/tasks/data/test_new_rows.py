@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.doubts import resolve_notes
+from quorate.core.errors import DataError
 from quorate.tasks import Data
 from quorate.tasks.data.new_rows import read_new_rows
 
@@ -54,9 +55,11 @@ def test_mismatching_tables_are_refused(tmp_path, text, says):
         read(tmp_path, text)
 
 
-def test_values_far_outside_the_training_range_give_a_warning(tmp_path):
-    with pytest.warns(QuorateWarning, match="`bmi` reaches 2250, but at most 30 in the training data: normalise"):
-        read(tmp_path, "age,bmi\n40,2250\n")
+def test_a_column_on_another_scale_is_refused_and_an_outlier_is_noted(tmp_path):
+    text = "`bmi` reaches 2250, but at most 30 in the training data"
+    with pytest.raises(DataError, match=f"{text}\nhint: normalise"):
+        resolve_notes(read(tmp_path, "age,bmi\n40,2250\n").notes)
+    assert resolve_notes(read(tmp_path, "age,bmi\n40,2250\n41,22\n").notes) == [text]
 
 
 def test_arrays_have_no_names_of_columns(tmp_path):

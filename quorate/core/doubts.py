@@ -1,0 +1,83 @@
+"""Reasons for which a prediction may be wrong. Each one stops it, unless the user has accepted it by name."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from enum import StrEnum
+
+from quorate.core.errors import DataError, RecipeError
+
+
+class Doubt(StrEnum):
+    """The values of `accept=` and `--accept`."""
+
+    SCALE = "scale"
+    CATEGORIES = "categories"
+    SHAPE = "shape"
+    CODE = "code"
+    DATA = "data"
+    UNFINISHED = "unfinished"
+    GLOBAL = "global"
+
+
+class DoubtNote(str):
+    """A note on new rows that stops their prediction, unless its `doubt` is accepted."""
+
+    doubt: Doubt
+    remedy: str
+
+    @classmethod
+    def create(cls, doubt: Doubt, text: str, remedy: str) -> DoubtNote:
+        """Return a note with its doubt, and with what the user can do about it."""
+        note = cls(text)
+        note.doubt = doubt
+        note.remedy = remedy
+        return note
+
+
+_accepted = ContextVar("accepted", default=frozenset[Doubt]())
+
+
+def parse_doubts(names: Iterable[str]) -> frozenset[Doubt]:
+    """Return the doubts of some names, or of a single one; raise `RecipeError` for an unknown name."""
+    listed = [names] if isinstance(names, str) else list(names)
+    if unknown := [each for each in listed if each not in Doubt]:
+        raise RecipeError(f"`accept` has no value {unknown[0]!r}", f"choose from {json.dumps(list(Doubt))}")
+    return frozenset(map(Doubt, listed))
+
+
+@contextmanager
+def accepting(names: Iterable[str]) -> Iterator[None]:
+    """Within the context, the named doubts stop nothing in this thread."""
+    token = _accepted.set(parse_doubts(names))
+    try:
+        yield
+    finally:
+        _accepted.reset(token)
+
+
+def get_accepted() -> frozenset[Doubt]:
+    """Return the doubts that are accepted in this thread."""
+    return _accepted.get()
+
+
+def require_accepted(doubt: Doubt, problem: str, remedy: str) -> None:
+    """Raise `DataError`, with the line that accepts a doubt, unless it is accepted."""
+    if doubt not in get_accepted():
+        names = json.dumps(sorted({*get_accepted(), doubt}))
+        line = f"add --accept {doubt} to the command, or use quorate.load(RUN, accept={names})"
+        raise DataError(problem, f"{remedy}. If you mean it, {line}")
+
+
+def resolve_notes(notes: Iterable[str]) -> list[str]:
+    """Return the notes on new rows without the accepted doubts; raise `DataError` for any other doubt."""
+    others = []
+    for note in notes:
+        if isinstance(note, DoubtNote):
+            require_accepted(note.doubt, str(note), note.remedy)
+        else:
+            others.append(note)
+    return others
