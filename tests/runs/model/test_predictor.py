@@ -190,7 +190,7 @@ def write_script(folder, name):
 def test_a_change_of_imported_code_is_refused_unless_accepted(tmp_path):
     run = train(tmp_path, task={"name": "script", "file": write_script(tmp_path, "changed")})
     (tmp_path / "changed_layers.py").write_text("from torch.nn import ReLU as Layer")
-    with pytest.raises(DataError, match="the code in `changed_layers.py` has changed"):
+    with pytest.raises(DataError, match=r"the code in `changed_layers\.py` has changed"):
         _ = run.model
     assert quorate.load(run.folder, accept=["code"]).export(tmp_path / "m.safetensors").exists()
 
