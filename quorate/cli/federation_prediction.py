@@ -13,6 +13,7 @@ import typer
 from quorate.cli.federation_identity import Folder, require_installed
 from quorate.cli.options import Accept, Data, Json, Proxy, err_console
 from quorate.cli.predict import print_csv
+from quorate.core.doubts import accepting
 from quorate.core.errors import DataError, RunError
 from quorate.core.files import to_json
 from quorate.core.log import format_log_line
@@ -132,7 +133,9 @@ def predict(
     def encode(schema: bytes | None) -> Tensor:
         """Read the input table and encode its rows with the schema that the model's owner sent."""
         assert inputs is not None
-        tables.append(rows := table_schema.read_table(inputs, schema))
+        with accepting(accept or ()):  # this is another thread
+            rows = table_schema.read_table(inputs, schema)
+        tables.append(rows)
         for note in rows.notes:
             err_console.print(escape_controls(note), markup=False)
         if out is not None:

@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from quorate.cli.federation_prediction import _load_offer
-from quorate.core.doubts import accepting
 from quorate.core.errors import DataError, RunError
 from quorate.runs import final_model
 from quorate.serving.prediction_protocols import PredictionProtocol
@@ -86,16 +85,19 @@ def test_only_the_client_gets_the_text_of_its_encoder_s_exception(protocol, fold
     assert not any("patient" in str(each) for each in (*others, *log))
 
 
-@pytest.mark.parametrize("protocol", PredictionProtocol)
-def test_a_client_s_table_in_another_unit_is_refused_unless_accepted(protocol, folder, identities, tmp_path):
-    (tmp_path / "mg.csv").write_text("ward,grams\na,5000000\nb,5900000\n")
+def test_a_client_s_table_in_another_unit_is_refused_unless_accepted(folder, identities, tmp_path, monkeypatch):
+    table = tmp_path / "mg.csv"
+    table.write_text("ward,grams\na,5000000\nb,5900000\n")
     offer = _load_offer(folder / "run", None, share_columns=True)
-    given = {0: lambda schema: read_table(tmp_path / "mg.csv", schema).x[:1] * 0, protocol.ranks - 1: offer}
-    (client, *_), _ = run(lambda: predicted(identities, given, protocol))
-    assert "--accept scale" in str(client)
-    with accepting(["scale"]):
-        (client, *_), _ = run(lambda: predicted(identities, given, protocol))
-    assert len(client.classes) == 1
+    with pytest.raises(DataError, match="--accept scale"):
+        read_table(table, offer.schema)
+
+    def take_part(bundle, encode, log, protocol):
+        given = {0: lambda schema: encode(schema).clamp(-1, 1), protocol.ranks - 1: offer}
+        return run(lambda: predicted(identities, given, protocol))[0][0]
+
+    monkeypatch.setattr(federation, "take_part", take_part)
+    assert call(monkeypatch, "federation", "predict", folder / "c0.json", "--inputs", table, "--accept", "scale") == 0
 
 
 def test_an_invalid_schema_is_refused(folder):
