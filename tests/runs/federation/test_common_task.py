@@ -103,7 +103,8 @@ def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again
 def test_the_run_keeps_the_differences_with_which_a_site_took_part(tmp_path, identities):
     for number in range(3):
         write_table(tmp_path / f"s{number}", number)
-    (tmp_path / "s2" / "site.toml").write_text('[columns.ward]\nvalues = {a = "own"}')
+    table = tmp_path / "s2" / "patients.csv"
+    table.write_text(table.read_text().replace(";a;", ";own;"))
     federated(tmp_path, identities, table_recipe(tmp_path))
     warnings = json.loads((tmp_path / "run" / "run.json").read_text())["data_warnings"]
     assert "the data of client `c2` (2) may not fit the others': `ward` has other values" in warnings
