@@ -9,14 +9,21 @@ from quorate.core.errors import QuorateError, RecipeError, suggestion
 
 Finding = Literal[
     "same batches",
+    "different frozen weights",
     "different rates",
+    "different settings",
     "different updates",
     "different weights",
     "own denominators",
     "own model",
+    "own parameters",
     "pass without steps",
+    "repeated samples",
+    "rounded writes",
     "schedule length",
+    "shared parameters",
     "stochastic rounding",
+    "unknown length",
     "untested optimizer",
     "untracked buffer",
 ]

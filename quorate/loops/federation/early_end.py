@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.federation.setup import Settings
 from quorate.programs.common.status import describe_work
 from quorate.programs.rounds.member import Member
@@ -75,14 +74,14 @@ def _describe_position(settings: Settings, step: int, clock: int) -> str:
     return f"step {step}" if settings.steps is None else f"step {step} of {settings.steps}"
 
 
-def describe_departure(settings: Settings, step: int, clock: int) -> Unresolved:
-    """Return the warning for a worker whose loop ends before the run; it can't know whether others have steps left."""
+def describe_departure(settings: Settings, step: int, clock: int) -> str:
+    """Return the line for a worker whose loop ends before the run; it can't know whether others have steps left."""
     text = f"this worker has left at {_describe_position(settings, step, clock)}, with the model of that step. The run "
     if settings.secure_aggregation:
         text += "ends there, too, unless three other workers have steps left, which a masked sum needs"
     else:
         text += "goes on only if other workers have steps left"
-    return Unresolved(f"{text}. {name_remedy(settings.own_data, clock > 0)}")
+    return f"{text}. {name_remedy(settings.own_data, clock > 0)}"
 
 
 def describe_finished_worker(settings: Settings, name: str, update: Update) -> str:

@@ -50,6 +50,11 @@ def compare_optimizers(run: Mapping[str, str], own: Mapping[str, str]) -> str:
     return escape_line(f"has {'; '.join(parts)}")[:1000] if parts else ""
 
 
+def drop_rates(described: Mapping[str, str]) -> dict[str, str]:
+    """Return a result of `describe_optimizers` without the learning rates."""
+    return {name: text for name, text in described.items() if not name.startswith("`lr`")}
+
+
 def is_adam(described: Mapping[str, str]) -> bool:
     """Return whether a result of `describe_optimizers` is that of one Adam."""
     return described.get(_KIND) in ("Adam", "AdamW")

@@ -25,7 +25,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.exchange.named_buckets import bucket_layout
 from quorate.loops.bits_setting import read_bits
 from quorate.loops.federation.naming import Naming
-from quorate.loops.federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers, is_adam
+from quorate.loops.federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers, drop_rates, is_adam
 from quorate.loops.federation.trust_settings import (
     EXAMPLES,
     FEWEST_SUMMED,
@@ -334,7 +334,7 @@ class Setup(BaseModel):
         has_fixed_length: Whether the steps of an optimizer are equally long for all gradients.
         rate_changes: The positions of the parameters at which streamed changes are divided; see `Layout`.
         naming: What else the model's `state_dict` has; it is not compared.
-        optimizers: The result of `describe_optimizers`; a worker with other ones is named, but not refused.
+        optimizers: The result of `describe_optimizers`; a worker with other ones is admitted, and told so.
         arithmetic: For audits, what the bits of a step depend on.
         architecture: What the model computes; empty in a run that 0.8 or an earlier version has stored.
     """
@@ -462,12 +462,13 @@ class Setup(BaseModel):
             return "the learning rates of its parameter groups have other ratios"
         return None
 
-    def describe_tolerated(self, other: Setup) -> str:
+    def describe_tolerated(self, other: Setup, ignores_rates: bool = False) -> str:
         """Return how an admitted worker's optimizers and model differ, to follow its name; "" if they don't."""
-        parts = [compare_optimizers(self.optimizers, other.optimizers)]
+        optimizers = drop_rates(self.optimizers) if ignores_rates else self.optimizers
+        parts = [compare_optimizers(optimizers, other.optimizers)]
         found = compare_architectures(self.architecture, other.architecture)
         if found is not None:
-            parts.append(f"has {found.text} (unless you mean that, {found.remedy})")
+            parts.append(f"has {found.text}")
         return ", and ".join(filter(None, parts))
 
 

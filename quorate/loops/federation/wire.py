@@ -92,6 +92,7 @@ class Admitted(MessageHeader):
     Args:
         position: Where its last session continues; None if a new one begins.
         warning: How it differs from the other workers.
+        differs_only_in_rates: Whether that concerns nothing but its learning rates.
     """
 
     kind = "admitted"
@@ -100,6 +101,7 @@ class Admitted(MessageHeader):
     session: Count
     position: Position | None = None
     warning: Annotated[str, Field(max_length=2000)] = ""
+    differs_only_in_rates: bool = False
 
 
 class Released(MessageHeader):

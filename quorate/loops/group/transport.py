@@ -125,7 +125,7 @@ class GroupTransport:
         self.processes = GroupProcesses(script, self.model, self.loops)
         program, undoes_merges = _choose_program(script, program, self.model)
         self.party = Party(own, GroupSums(self.model.replicas), max_gain, self.processes.warn, self.processes.log)
-        compare_ranks(script.model, script.optimizers, self.party, self.processes.gather)
+        compare_ranks(script.model, script.optimizers, self.party, self.processes.gather, script.findings)
         if own is not None:
             weights = self._count_parties(program, weights)
         self._machine = None if own is not None else _join_machines(program, self.model)  # each process is a party

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import DataLimit
 from quorate.loops.parties.party import Party
 from quorate.loops.privacy.batches import Batch, Sampler, read_batch_size
 from quorate.loops.privacy.gradients.clipped_sum import ClippedSum
@@ -158,9 +158,9 @@ class PrivateTraining:
                 " first step. Their number must not depend on the rows",
                 "step after equally many batches, as by `if (index + 1) % accumulation == 0`",
             )
-        if self._sum.has_dropped:
+        if self._sum.has_dropped:  # an error would show the others that this row was drawn
             self._party.warn(
-                Unresolved("the gradient of a row is not finite, and counts as zero; look for NaN in the data")
+                DataLimit("the gradient of a row is not finite, and counts as zero; look for NaN in the data")
             )
         assert self.payments.plan is not None
         return Clipped(total, " ".join(dict.fromkeys(models)), self.payments.plan, self._sum.scale)

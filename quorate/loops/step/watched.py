@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.loops.findings import Finding, Findings
-from quorate.loops.parties.same_model import tell_of_outside_parameters
+from quorate.loops.parties.same_model import check_outside_parameters
 from quorate.loops.script import distributed_checkpoints, search
 from quorate.loops.script.between_passes import BetweenPasses
 from quorate.loops.script.clock import Clock
@@ -165,7 +165,7 @@ class WatchedScript:
         transport.start(gradients, stack)
         self._has_started = True
         self._continue_run()
-        tell_of_outside_parameters(self.model, self.optimizers, transport.party)
+        check_outside_parameters(self.model, self.optimizers, transport.party, self.findings)
         stack.enter_context(hide_from_copies(self.model.modules(), self.uses.note_copy))
         if transport.steps_locally:
             self.uses.watch(self.model, self.optimizers, stack)

@@ -15,7 +15,6 @@ from tests.loops.federation.scripts import count_up
 ENTRIES = 8 * 1024
 BYTES = ENTRIES / 4 + ENTRIES / 256 * 8  # of the whole model in `int2`, with scales of float64
 STEP = 0.1
-pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 
 
 def start(world, number, model_steps, steps=120, **settings):

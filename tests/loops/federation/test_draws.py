@@ -52,7 +52,6 @@ def test_a_given_loader_or_generator_gets_a_new_seed():
 
 
 @pytest.mark.integration
-@pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 def test_each_process_that_repeats_a_seed_gets_its_own_also_after_a_restart(world, monkeypatch):
     seeds = {"generator": [], "samplers": []}
     monkeypatch.setattr(draws, "describe_generators", lambda: (100 + world.current.number, 7))
@@ -82,14 +81,10 @@ def test_samplers_with_different_seeds_keep_different_ones():
     assert samplers[0].seed != samplers[1].seed
 
 
-def test_a_latecomer_may_repeat_samples_unless_all_loaders_shuffle_and_a_pass_is_over(monkeypatch):
-    def may_repeat(step, *loaders):
-        monkeypatch.setattr(draws.search, "find_loaders", lambda: loaders)
-        return draws.may_repeat_samples(step)
-
-    shuffled = DataLoader(DATA, 10, shuffle=True)
-    assert not may_repeat(10, shuffled, DataLoader(DATA, 10, sampler=DistributedSampler(DATA, 2, 0)))
-    assert may_repeat(9, shuffled)
-    assert may_repeat(10)
-    assert may_repeat(10, shuffled, DataLoader(DATA, 10, sampler=DistributedSampler(DATA, 2, 0, shuffle=False)))
-    assert may_repeat(10, DataLoader(DATA, sampler=iter(DATA)))
+def test_a_latecomer_repeats_a_prefix_unless_its_loader_shuffles_or_a_pass_is_over():
+    assert not draws.repeats_prefix(DataLoader(DATA, 10, shuffle=True), 3)
+    assert not draws.repeats_prefix(DataLoader(DATA, 10, sampler=DistributedSampler(DATA, 2, 0)), 3)
+    assert not draws.repeats_prefix(DataLoader(DATA, 10), 10)
+    assert draws.repeats_prefix(DataLoader(DATA, 10), 9)
+    assert draws.repeats_prefix(DataLoader(DATA, 10, sampler=DistributedSampler(DATA, 2, 0, shuffle=False)), 3)
+    assert draws.repeats_prefix(DataLoader(DATA, sampler=iter(DATA)), 10)

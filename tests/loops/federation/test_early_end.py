@@ -112,7 +112,7 @@ def test_a_loop_that_default_masks_cut_short_ends_with_an_error(world):
 
 
 def test_the_last_worker_is_not_told_that_the_run_goes_on(world):
-    world.start(train, 0, batches=10, steps=500)
-    _, warned = run(world)
-    assert "has left at step 20 of 500" in warned
-    assert "goes on only if other workers have steps left" in warned
+    machine = world.start(train, 0, batches=10, steps=500)
+    run(world)
+    (line,) = (each for each in machine.lines if "has left at step 20 of 500" in each)
+    assert "goes on only if other workers have steps left" in line

@@ -155,20 +155,22 @@ def test_loaded_weights_are_refused(world):
 
 
 @pytest.mark.integration
-def test_equal_first_batches_are_reported(world):
+def test_one_of_two_workers_with_equal_first_batches_stops_and_the_other_goes_on(world):
     def script(machine, **settings):
         model, optimizer = create()
         batch = make_batch(0, 0)
-        with quorate.distributed(model, optimizer, "auto", steps=4, workers=2, **settings):
-            for _ in range(4):
+        with quorate.distributed(model, optimizer, "auto", steps=30, workers=2, **settings):
+            for _ in range(30):
                 machine.sleep(0.1)
                 take_step(model, optimizer, batch)
 
     for number in range(2):
         world.start(script, number)
-    with pytest.warns(QuorateWarning, match="the same batch") as caught:
-        world.run()
-    assert len(caught) == 1
+    world.accepted.clear()
+    world.run(raises=False)
+    (error,) = (each.error for each in world.machines if each.error)
+    assert 'accept=["same batches"]' in str(error)
+    assert world.stored[0].is_over
 
 
 def test_the_rounding_of_bfloat16_is_no_progress(world):
@@ -217,7 +219,6 @@ def hold_statistics(machine, value, seconds=0.1, **settings):
 
 
 @pytest.mark.integration
-@pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 @pytest.mark.parametrize(
     ("settings", "seconds", "expected"),
     [
@@ -232,7 +233,6 @@ def test_running_statistics_count_as_the_data_do(world, settings, seconds, expec
     assert world.run() == pytest.approx([expected] * 3, rel=0.1)
 
 
-@pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 def test_a_robust_run_refuses_changed_buffers(world):
     def script(machine, **settings):
         model, optimizer = create()
@@ -247,20 +247,21 @@ def test_a_robust_run_refuses_changed_buffers(world):
 
 
 @pytest.mark.integration
-def test_skipped_steps_of_an_endless_run_are_reported(world):
+def test_writes_after_the_loop_end_as_their_exact_mean(world):
     def script(machine, **settings):
         model, optimizer = create()
-        with quorate.distributed(model, optimizer, "auto", workers=2, **settings):
-            for step in range(20):
-                machine.sleep(0.1 + 0.3 * machine.number)
+        with quorate.distributed(model, optimizer, "local_sgd", period=4, overlap=0, workers=2, **settings):
+            for step in range(8):
+                machine.sleep(0.1)
                 take_step(model, optimizer, make_batch(machine.number, step))
+            with torch.no_grad():
+                model[0].weight.copy_(values * (1 + 2 * machine.number))
+        return model[0].weight.detach()
 
+    values = torch.randn_like(create()[0][0].weight)
     for number in range(2):
-        world.start(script, number)
-    with pytest.warns(QuorateWarning) as caught:
-        world.run()
-    assert len(caught) == 1
-    assert "give `steps` to all workers" in str(caught[0].message)
+        world.start(script, number, codec="int2")
+    torch.testing.assert_close(world.run(), [2 * values] * 2)
 
 
 @pytest.mark.filterwarnings("ignore:the script saves")
@@ -306,11 +307,11 @@ def test_a_framework_ends_its_own_loop_and_its_further_steps_keep_the_last_model
 
 
 @pytest.mark.integration
-def test_a_worker_that_comes_after_the_end_gets_the_last_model_and_a_warning(world):
+def test_a_worker_that_comes_after_the_end_gets_the_last_model_and_says_so(world):
     for number, at in enumerate((0.0, 9.0)):
         world.start(train, number, at=at, steps=10, period=4)
-    with pytest.warns(QuorateWarning, match="has ended already"):
-        require_same(world.run())
+    require_same(world.run())
+    assert "has ended already" in world.machines[1].lines[-1]
     assert world.count_steps() == {0: 10}
 
 
@@ -320,7 +321,7 @@ def test_a_newcomer_ends_the_run_with_its_schedule_if_the_length_is_unknown(worl
         model, optimizer = create()
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 30)
         world.schedulers.append(schedule)
-        with quorate.distributed(model, optimizer, "auto", **settings) as loop:
+        with quorate.distributed(model, optimizer, "auto", accept=["unknown length"], **settings) as loop:
             optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
             for step in range(30):
                 machine.sleep(0.1)
@@ -415,7 +416,6 @@ def test_a_worker_that_differs_only_in_a_buffer_begins_with_the_runs(world, part
 
 
 @pytest.mark.integration
-@pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 def test_a_slow_parameter_beside_fast_ones_keeps_its_change(world):
     for number in range(2):
         world.start(lambda machine, **settings: move_at_two_rates(machine.sleep, workers=2, **settings), number)

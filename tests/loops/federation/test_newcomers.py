@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import warnings
 from functools import partial
 from pathlib import Path
 
@@ -102,22 +101,23 @@ def test_a_worker_whose_share_was_given_away_does_not_repeat_it(world):
 
 
 @pytest.mark.parametrize(
-    ("loaders", "warns"),
+    ("loaders", "is_refused"),
     [
-        ([], True),
-        ([DataLoader(range(4))], True),
-        ([DataLoader(range(400), shuffle=True)], True),
-        ([DataLoader(range(4), shuffle=True)], False),
+        ([], False),
+        ([DataLoader(range(4))], False),
+        ([DataLoader(range(400))], True),
+        ([DataLoader(range(400), shuffle=True)], False),
     ],
 )
-def test_a_replacement_without_split_work_is_told_that_it_may_repeat_samples(world, monkeypatch, loaders, warns):
+def test_a_replacement_that_would_leave_samples_out_stops_and_the_next_goes_on(world, monkeypatch, loaders, is_refused):
     monkeypatch.setattr(search, "find_loaders", lambda: loaders)
+    settings = {"program": "local_sgd", "period": 2, "count": 6, "steps": 12}
     for number in range(2):
-        world.start(count_up, number, at=number, program="local_sgd", period=2, count=6, steps=12)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        world.run()
-    assert sum("begins its data anew" in str(each.message) for each in caught) == warns
+        world.start(count_up, number, at=number, **settings)
+    world.start(count_up, 2, at=2, accept=["repeated samples"], **settings)
+    world.run(raises=False)
+    assert ["begins its data anew" in str(each.error) for each in world.machines] == [False, is_refused, False]
+    assert world.count_steps() == {0: 6, 2 if is_refused else 1: 6}
 
 
 @pytest.mark.parametrize("make", [np.random.default_rng, np.random.RandomState, random.Random])

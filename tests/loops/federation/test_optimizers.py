@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.optim import Adam, AdamW
 
-from quorate.loops.federation.optimizers import compare_optimizers, describe_optimizers, is_adam
+from quorate.loops.federation.optimizers import compare_optimizers, describe_optimizers, drop_rates, is_adam
 
 
 def create(kind=Adam, second=None, **settings):
@@ -66,3 +66,9 @@ def test_the_settings_of_another_class_are_not_compared():
 def test_only_a_single_adam_counts_as_adam():
     kinds = ("Adam", "AdamW", "Adamax", "Adam and SGD")
     assert [is_adam({"optimizer": each}) for each in kinds] == [True, True, False, False]
+
+
+def test_the_rates_of_all_groups_can_be_left_out():
+    groups = [{"params": [torch.zeros(1)]} for _ in range(2)]
+    described = describe_optimizers([torch.optim.SGD(groups, 0.5)])
+    assert described.keys() - drop_rates(described).keys() == {"`lr`", "`lr` of parameter group 1"}

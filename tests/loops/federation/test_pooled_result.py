@@ -15,7 +15,6 @@ from quorate.loops.federation.setup import Settings, Setup
 from quorate.loops.script import search
 from tests.loops.federation.virtual import World
 
-pytestmark = pytest.mark.filterwarnings("ignore:another process has begun", "ignore:this worker has skipped steps")
 MASKS = pytest.mark.parametrize("masks", [False, True], ids=["plain", "masked"])
 ROWS = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
 
@@ -225,3 +224,25 @@ def test_batch_norm_is_refused_with_local_steps_on_own_data(world):
     world.start(script, 0, samples=9, workers=1)
     with pytest.raises(QuorateError, match='use "auto" in place of "local_sgd"'):
         world.run()
+
+
+@pytest.mark.parametrize(
+    ("momentum", "given", "is_refused"), [(0.99, None, True), (0.99, "same", False), (0.9, None, False)]
+)
+def test_auto_refuses_different_data_whose_harm_it_cannot_measure(world, momentum, given, is_refused):
+    def script(machine, **settings):
+        loader = DataLoader(TensorDataset(ROWS + machine.number), 10)
+        model, _ = create(machine, loader)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum)
+        with quorate.distributed(model, optimizer, "auto", workers=2, data=given, **settings):
+            for (rows,) in loader:
+                machine.sleep(0.1)
+                model(rows).mean().backward()
+                optimizer.step()
+
+    for number in range(2):
+        world.start(script, number)
+    world.run(raises=False)
+    assert ["can't measure" in str(each.error) if each.error else None for each in world.machines] == [
+        is_refused or None
+    ] * 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 from collections import defaultdict
 from functools import partial
 from itertools import pairwise
@@ -26,7 +27,6 @@ PROGRAMS = {
     "streaming_sgd": {"program": "streaming_sgd", "fragments": 2, "codec": "identity"},
     "local_sgd": {"program": "local_sgd", "period": 8, "codec": "identity"},
 }
-pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 
 
 @pytest.fixture
@@ -230,8 +230,8 @@ def test_a_worker_that_leaves_early_delivers_its_steps_and_the_run_goes_on(world
     settings = {"steps": 100, "workers": 1 + others, **PROGRAMS[program]}
     world.start(count_up, 0, count=21, **settings)
     world.start(count_up, 1, at=0.0 if others else 5.0, count=100, **settings)
-    with pytest.warns(QuorateWarning, match="has left at step 21 of 100"):
-        (early, _), (columns, made) = world.run()
+    (early, _), (columns, made) = world.run()
+    assert "has left at step 21 of 100" in world.machines[0].lines[-1]
     assert applied[0] == pytest.approx(21)
     assert early[0] == pytest.approx(columns[0])
     assert made == pytest.approx(100 if others else 79, abs=1)
@@ -243,8 +243,8 @@ def test_a_distant_worker_that_leaves_early_does_not_wait_for_the_end_of_the_run
     settings = {"program": "streaming_sgd", "fragments": 4, "codec": "identity", "steps": 200, "workers": 2}
     world.start(count_up, 0, count=200, copies=64, **settings)
     world.start(count_up, 1, count=10, copies=64, latency=latency, **settings)
-    with pytest.warns(QuorateWarning, match=r"has left at step \d\d of 200"):
-        world.run()
+    world.run()
+    assert re.search(r"has left at step \d\d of 200", world.machines[1].lines[-1])
 
 
 @pytest.mark.integration

@@ -23,7 +23,6 @@ from tests.loops.federation.machines import compute_loss, make_batch, require_sa
 from tests.loops.federation.scripts import count_up, create_plain, flatten, train, train_by_hand
 from tests.programs.plain_streaming import round_to_4_bits
 
-pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 NESTEROV = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
 RULES = {
     "local_sgd": ("local_sgd", {"period": 3, "overlap": 2}, {"fragments": 1}),

@@ -16,9 +16,7 @@ from quorate.programs.rounds.messages import Schedule
 from tests.loops import habits
 
 pytestmark = pytest.mark.filterwarnings(
-    "ignore:another process has begun with the same batch",
     "ignore:the script .* this worker's own",
-    "ignore:this worker trains at the run's learning rate",
     "ignore:the run's scheduler now counts the epochs",
 )
 
@@ -191,8 +189,8 @@ def test_a_worker_with_another_constant_rate_follows_the_run_and_says_so(world):
 
     for number in range(2):
         world.start(script, number)
-    with pytest.warns(QuorateWarning, match="the run's learning rate 1, though its script has set and sees 2"):
-        assert world.run() == [([1] * 6, 1), ([1] * 6, 2)]
+    assert world.run() == [([1] * 6, 1), ([1] * 6, 2)]
+    assert "the run's learning rate 1, though its script has set and sees 2" in world.machines[1].lines[-1]
 
 
 @pytest.mark.parametrize(("theirs", "own"), [(4, 1), (1, 4)])
@@ -244,12 +242,12 @@ def test_a_run_of_version_0_5_continues_its_schedulers():
 
 
 @pytest.mark.parametrize(("rate", "warnings"), [(0.25, [0, 0, 0, 1, 1]), (0.48, [0] * 5)])
-def test_a_rate_far_from_the_runs_gets_one_warning_in_the_fourth_step_after_a_resume(rate, warnings):
+def test_a_rate_far_from_the_runs_gets_one_line_in_the_fourth_step_after_a_resume(rate, warnings):
     weight = torch.zeros(1)
     optimizer = torch.optim.Adam([weight], 0.5)
     optimizer.state[weight]["step"] = 20
     lines = []
-    schedules = Schedules([optimizer], list, 2, 1, lines.append)
+    schedules = Schedules([optimizer], list, 2, 1, pytest.fail, lines.append)
     for made, count in enumerate(warnings):
         assert schedules.begin_step(20 + made, made, Schedule(step=19, made=19, rates=(rate,))) == (rate,)
         assert len(lines) == count

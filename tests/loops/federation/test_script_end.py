@@ -11,8 +11,6 @@ from quorate.core.errors import QuorateWarning
 from quorate.loops.federation.worker.script_end import _Allowance, _Verdict
 from tests.loops import habits
 
-pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
-
 
 def train(machine, count, seconds, at_end=lambda model: None, **settings):
     """Return the steps that the script has made, the seconds after the run's end, and the model."""
@@ -36,7 +34,7 @@ def test_a_latecomer_goes_on_for_half_a_minute_at_most(world, recwarn, seconds, 
     torch.testing.assert_close(model, final, rtol=0, atol=0)
     assert (made == 60) == reaches_end
     assert after < (30 if reaches_end else 11)
-    said = [str(each.message) for each in recwarn if "same batch" not in str(each.message)]
+    said = [str(each.message) for each in recwarn]
     assert len(said) == (not reaches_end)
     for text in said:
         assert "left at habits.py:" in text

@@ -11,10 +11,7 @@ from tests.emulated_gpu import streams
 from tests.loops.tensor_rates import STEPS, decay, train
 
 pytest.importorskip("triton", reason="kernels need triton: pip install -e '.[triton]'")
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.filterwarnings("ignore:this worker trains at the run's learning", "ignore:another process has begun"),
-]
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(autouse=True)

@@ -24,6 +24,7 @@ from quorate.loops.federation.server.kinds import make_server
 from quorate.loops.federation.server.witness import Witness
 from quorate.loops.federation.setup import to_worker
 from quorate.loops.federation.worker import connection, draws, transport, untrained_state
+from quorate.loops.findings import Findings
 from quorate.loops.log import RECEIVERS
 from quorate.loops.script import search
 from quorate.privacy.secure_aggregation.common.vaults import identity
@@ -44,7 +45,8 @@ class Machine:
         self.latency = latency
         self.result = self.error = self.hello = self.responder = self.claim = self.refusal = None
         self.has_ended = self.is_killed = self.is_waiting = self.is_cut = self.is_released = False
-        self.warning = ""
+        self.difference = ""
+        self.differs_only_in_rates = False
         self.bundle = None
         self.interrupt = lambda: None
         self.tamper = lambda packet: packet
@@ -233,6 +235,9 @@ class World:
         self._order = itertools.count()
         self._joined = {}
         self._wake = 0.0
+        self.accepted = {"same batches"}  # by all scripts, since most have made-up gradients
+        is_accepted = Findings.is_accepted
+        monkeypatch.setattr(Findings, "is_accepted", lambda own, name: name in self.accepted or is_accepted(own, name))
         monkeypatch.setattr(
             transport, "read_invitation", lambda *_: Invitation(self.current.wait_for_identity(), False)
         )

@@ -39,15 +39,17 @@ def case_all_ranks_refuse_another_model(_):
             enter(stack(), [nn.Parameter(torch.ones(1 + rank))], **settings)
 
 
-def case_rank_0_warns_of_what_may_be_meant(_):
+def case_all_ranks_refuse_what_may_be_meant_unless_it_is_accepted(_):
     rank = join()
     frozen = nn.PReLU(init=rank).requires_grad_(False)
-    found = [
-        "rank 1 has the dropout 0.2" in enter(stack(nn.Dropout(0.1 + 0.1 * rank)), samples=5),
-        "different values of `1.weight`" in enter(stack(frozen), samples=5),
-        "outside `model`" in enter(stack(), [nn.Parameter(torch.ones(1))], samples=5),
-    ]
-    assert found == [rank == 0] * 3
+    for name, problem, arguments in [
+        ("different settings", "rank 1 has the dropout 0.2", [stack(nn.Dropout(0.1 + 0.1 * rank))]),
+        ("different frozen weights", "different values of `1.weight`", [stack(frozen)]),
+        ("shared parameters", "outside `model`", [stack(), [nn.Parameter(torch.ones(1))]]),
+    ]:
+        with pytest.raises(QuorateError, match=f"(?s){problem}.*{name}"):
+            enter(*arguments, samples=5)
+        assert not enter(*arguments, samples=5, accept=[name])
     assert not enter(stack(), [nn.Parameter(torch.ones(1))])
 
 

@@ -104,8 +104,9 @@ class GrpcLink(ReconnectingClient[None]):
         self._is_shared = invitation.is_shared
         self._needs_identity = invitation.is_shared
         self.claim = None if invitation.run is None else RunClaim(name=invitation.run)
-        self.warning = ""
+        self.difference = ""
         """How this worker differs from the others."""
+        self.differs_only_in_rates = False
         self.is_connected = False
         self.interrupt: Callable[[], None] = lambda: None
         """Called before and during each wait of the training thread, which it may end by an exception."""
@@ -307,7 +308,8 @@ class GrpcLink(ReconnectingClient[None]):
         """Continue the last session if the server does, and otherwise begin a new one."""
         self._was_admitted = True
         self.claim = admitted.run
-        self.warning = escape_line(admitted.warning)
+        self.difference = escape_line(admitted.warning)
+        self.differs_only_in_rates = admitted.differs_only_in_rates
         text = f"connected to federation `{admitted.federation}` as `{self._identity.name}`"
         if admitted.position is None:
             most_bytes = self._setup.count_packet_bytes()

@@ -114,6 +114,7 @@ class Connection:
     process: int
     claim: RunClaim
     difference: str
+    differs_only_in_rates: bool = False
     events: int = 0
     closed: asyncio.Future[MessageHeader | None] = field(default_factory=asyncio.Future)
     stream: asyncio.Future[None] | None = None
@@ -402,6 +403,7 @@ class Connections:
         session = Session(secrets.randbits(52) + 1, self.setup.count_packet_bytes(), TIMEOUTS.keepalive)
         difference = self.setup.describe_tolerated(own)
         connection = Connection(peer, self.setup, session, hello.process, self._run.make_claim(joining.run), difference)
+        connection.differs_only_in_rates = not self.setup.describe_tolerated(own, ignores_rates=True)
         connection.closed.add_done_callback(lambda _: self._note_end(connection))
         peer.connection = connection
         peer.problem = ""
@@ -423,6 +425,7 @@ class Connections:
             session=connection.session.number,
             position=position,
             warning=connection.difference,
+            differs_only_in_rates=connection.differs_only_in_rates,
         )
         stream = asyncio.Future[None]()
         connection.stream = stream

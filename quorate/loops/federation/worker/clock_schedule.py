@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from torch.optim import Optimizer
 
-from quorate.core.warning_kinds import Expense, Unresolved, WarningText
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.loops.script.clock import Clock
 from quorate.loops.step.shared_rates import are_near, describe_difference, queue_rates
 from quorate.programs.rounds.messages import Schedule, State
@@ -28,12 +28,19 @@ class ClockSchedule:
     """
 
     def __init__(
-        self, clock: Clock, optimizers: Sequence[Optimizer], worker: int, step: int, warn: Callable[[WarningText], None]
+        self,
+        clock: Clock,
+        optimizers: Sequence[Optimizer],
+        worker: int,
+        step: int,
+        warn: Callable[[WarningText], None],
+        log: Callable[[str], None],
     ) -> None:
         self._clock = clock
         self._optimizers = optimizers
         self.worker = worker
         self._warn = warn
+        self._log = log
         self._first_step = step
         self._step = step
         self._queued = queue_rates(optimizers)
@@ -70,9 +77,7 @@ class ClockSchedule:
             self._rates = common.rates
             if self._constant % _FEWEST_CONSTANT == 0:
                 its, theirs = describe_difference(own, common.rates)
-                self._warn(
-                    Unresolved(f"this worker trains at the run's learning rate {theirs}, though its script sees {its}")
-                )
+                self._log(f"this worker trains at the run's learning rate {theirs}, though its script sees {its}")
         return self._rates
 
     def follow(self, step: int, state: State, gain: float) -> None:

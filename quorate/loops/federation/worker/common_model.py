@@ -9,14 +9,17 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import get_parameter_table
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.federation.parties.terms import wants_exact
 from quorate.loops.federation.parties.validator import Validator
 from quorate.loops.federation.worker.connection import Connection
-from quorate.loops.script.sharding import reshard
-from quorate.loops.script_warnings import warn_in_script
+from quorate.loops.script.sharding import get_local, reshard
 from quorate.loops.step.watched import WatchedScript
 from quorate.programs.rounds.messages import PARAMETERS
+
+_OWN_MODEL = (
+    "only the first process of a worker has the server's model, so `loop.common()` would show the worker's own here",
+    "use `loop.averaged()` on all processes, or enter `loop.common()` only on the first one",
+)
 
 
 class ServerModel:
@@ -29,6 +32,9 @@ class ServerModel:
         self._trained = [run.parts.find_trained([each]) for each in script.optimizers]
         self._has_loaded_frozen = False
         self._has_left_pass = False
+        self._written_at_once: set[str] = set()  # after the first step; PyTorch counts no later write through `.data`
+        self.restored: dict[str, Tensor] = {}
+        """The parameters that have the script's last writes in place of the server's values."""
         script.loads.on_untrained = self._note_untrained
 
     def get_trained(self, optimizer: int) -> Mapping[str, Tensor]:
@@ -52,19 +58,53 @@ class ServerModel:
                 "load initial weights before the `with`; to continue a run, load nothing: its server has the model",
             )
 
-    def check_last_weights(self) -> None:
-        """Refuse loads, and warn of writes, before the last steps leave."""
-        self.require_no_load()
+    def require_lasting_writes(self) -> None:
+        """Refuse a constraint that the last model would lose. With `steps`, the script applies it to that model."""
+        run = self._run
+        if run.made == 1:
+            self._written_at_once = self._list_written()
+        if run.settings.steps is None and not run.is_sharing and (names := self._list_rounded_constraints()):
+            self._script.findings.require_accepted(
+                "rounded writes",
+                f"the script writes to `{min(names)}` after its steps, but the server's last model is made of"
+                " compressed changes, so it would have those values only roughly",
+                "give the loop's length as `steps` to all workers, and start the server again with it as `--steps`",
+            )
+
+    def _list_written(self) -> set[str]:
+        return {name for each in self._script.writes for name in each.written}
+
+    def _list_rounded_constraints(self) -> set[str]:
+        """Return the parameters that the script writes again and again, if compression changes them."""
         settings = self._run.settings
-        for number, writes in enumerate(self._script.writes):
+        if self._script.findings.is_accepted("rounded writes") or (wants_exact(settings) and not settings.downlink):
+            return set()
+        return self._written_at_once.union(*(each.written & each._recurring for each in self._script.writes))
+
+    def copy_last_writes(self) -> dict[str, Tensor]:
+        """Refuse loads before the last steps leave, and return the written values that the server would change."""
+        self.require_no_load()
+        earlier = self._list_written()
+        for number in range(len(self._script.writes)):
             self._script.check_writes(number, is_last=True)
-            if writes.written and not (settings.always_shares and wants_exact(settings)):
-                self._run.warn(
-                    Unresolved(
-                        f"the script writes to `{min(writes.written)}`, but the server's last model is made of"
-                        " compressed changes, so it has those values only roughly; write them again after the loop"
-                    )
-                )
+        settings = self._run.settings
+        if settings.always_shares and wants_exact(settings):
+            return {}
+        names = (self._list_written() - earlier) | self._list_rounded_constraints()
+        parameters = self._list_trained()
+        return {name: get_local(parameters[name].data).to("cpu", copy=True) for name in names}
+
+    def restore_writes(self, values: Mapping[str, Tensor]) -> None:
+        """Put the result of `copy_last_writes` into the server's last model."""
+        parameters = self._list_trained()
+        for name, each in values.items():
+            get_local(parameters[name].data).copy_(each)
+            self.restored[name] = parameters[name].data
+        if values:
+            self._run.log(f"`{min(values)}` keeps the values that the script has written; the server's copy is rounded")
+
+    def _list_trained(self) -> dict[str, Tensor]:
+        return {name: each for trained in self._trained for name, each in trained.items()}
 
     def load(self) -> None:
         """Give all processes the server's model for good."""
@@ -92,13 +132,8 @@ class ServerModel:
             return self.show_on_all()
         if not self._prepare_validation(may_wait=run.team.size == 1):
             return self._script.shown.show(lambda own_values: None)
-        if run.worker is None:
-            warn_in_script(
-                Unresolved(
-                    "only the first process of a worker has the server's model, so `loop.common()` shows the worker's"
-                    " own here; use `loop.averaged()` on all processes"
-                )
-            )
+        if run.worker is None and run.made:
+            self._script.findings.require_accepted("own model", *_OWN_MODEL)
         return self._script.shown.show(self._set_own_model_aside)
 
     @contextmanager

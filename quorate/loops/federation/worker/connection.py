@@ -13,7 +13,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.log import print_event
 from quorate.core.torch_internals import count_collectives
-from quorate.core.warning_kinds import Unresolved, WarningText
+from quorate.core.warning_kinds import WarningText
 from quorate.engines.processes.coroutines import drive
 from quorate.loops.federation.member.invitation import Invitation
 from quorate.loops.federation.member.link import GrpcLink
@@ -97,7 +97,7 @@ class Connection:
         self.on_merge: Callable[[PartyWorker], None] | None = None
         """Called when the server has changed the weights. If it is given, rounds end before the next step begins."""
         self._news = 0  # how often the first process has had a new state or model for the others
-        self._warned: set[str] = set()
+        self._shown: set[str] = set()
 
     def connect(
         self, invitation: Invitation, seeds: list[Seed], timeout: float, protections: Protections, stack: ExitStack
@@ -129,12 +129,6 @@ class Connection:
         self.departure = Departure(self.worker, link, setup, self.reports, self.preemption, self.warn)
         stack.callback(self.departure.close)
         self.call(self.worker.begin())
-        if link.warning:
-            self.warn(
-                Unresolved(
-                    f"this worker {link.warning}; it trains all the same, and always at the run's learning rates"
-                )
-            )
         self.reports.begin()
         self._began = link.now()
         return self.worker.averager.welcome
@@ -243,8 +237,14 @@ class Connection:
         if self.worker is not None:
             print_event(text)
 
+    def log_once(self, text: str) -> None:
+        """Like `log`, unless the line has been printed."""
+        if text not in self._shown:
+            self._shown.add(text)
+            self.log(text)
+
     def warn(self, text: WarningText) -> None:
         """Warn once, on the first process."""
-        if text not in self._warned and self.worker is not None:
-            self._warned.add(text)
+        if text not in self._shown and self.worker is not None:
+            self._shown.add(text)
             warn_in_script(text)

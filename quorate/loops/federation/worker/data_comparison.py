@@ -19,6 +19,8 @@ from quorate.loops.script import search
 from quorate.loops.script.script_objects import find_length
 from quorate.loops.step.watched import WatchedScript
 from quorate.loops.work.data_check import SEED_SPLIT, Selection, describe_selection
+from quorate.programs.local_steps.skew import can_find_skew
+from quorate.training.rate_tolerance import find_memory
 
 _CHECKSUMS = 1 << 20  # whose sum over all workers is exact under masks
 _TOLERANCE = 0.05  # of the loaders' lengths, as for a loop that ends just before its `steps`
@@ -32,6 +34,11 @@ _DIFFERENT = (
     "`quorate.split_work` needs the same data on all workers, but their data sets differ",
     f"if each worker has its own data, {_OWN_DATA}. If the script splits or shuffles them at random, give that a seed,"
     ' or some workers train on the samples with which others validate. To go on as it is, pass `data="same"`',
+)
+_UNMEASURED = (
+    "the workers' data sets differ, but the optimizer's momentum is unknown or above 0.97, so \"auto\" can't measure"
+    " whether local steps on them harm the model",
+    f'{_OWN_DATA}; if the data sets are random parts of the same data, pass `data="same"`',
 )
 _SHORT_LOOPS = (
     f"the workers' loaders have different lengths, but a masked sum needs {FEWEST_SUMMED} workers with steps left, so"
@@ -59,10 +66,14 @@ def compare_loaders(script: WatchedScript, run: Connection, sums: ServerSums) ->
         share += own_share
     if has_same_contents and not has_same_keys and own_share < 1 and share > 1 + _TOLERANCE:
         raise QuorateError(*_OVERLAP)
-    if script.clock.is_used:  # which gives all loops one length
-        are_comparable = random_ones < 0.5 and not is_random
-        if script.given.data is None and (not has_same_keys or (are_comparable and not has_same_contents)):
+    are_comparable = random_ones < 0.5 and not is_random
+    if script.given.data is None and (not has_same_keys or (are_comparable and not has_same_contents)):
+        if script.clock.is_used:
             raise QuorateError(*_DIFFERENT)
+        momentum = max(find_memory(each).momentum for each in script.optimizers)
+        if run.settings.program == "auto" and not can_find_skew(momentum):
+            raise QuorateError(*_UNMEASURED)
+    if script.clock.is_used:  # which gives all loops one length
         return False
     mean = length / workers
     have_one_length = 2 * sqrt(max(0.0, squares / workers - mean**2)) < _TOLERANCE

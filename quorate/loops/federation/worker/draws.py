@@ -8,7 +8,6 @@ from typing import Any
 from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from quorate.core.prng import Rand
-from quorate.loops.script import search
 from quorate.loops.script.generators import GENERATORS
 from quorate.loops.script.script_objects import _list_nested_samplers, find_length
 from quorate.loops.script.seeds import Seed, read_seed, write_seed
@@ -40,16 +39,11 @@ def reseed_samplers(seeds: Iterable[Seed], rand: Rand) -> None:
         write_seed(seed, rand.fold(str(read_seed(seed))).seed % (1 << 31))
 
 
-def may_repeat_samples(step: int) -> bool:
-    """Return whether a script that joins at a step, and has begun its data, may repeat more of them than by chance."""
-    loaders = search.find_loaders()
-    return not loaders or not all(_shuffles(each) and len(each) <= step for each in loaders)
-
-
-def _shuffles(loader: DataLoader[Any]) -> bool:
-    if find_length(loader) is None:
-        return False
-    return any(
-        isinstance(each, _SHUFFLING) or getattr(each, "shuffle", False) is True
-        for each in _list_nested_samplers(loader)
-    )
+def repeats_prefix(loader: DataLoader[Any], step: int) -> bool:
+    """Return whether a loader may have a fixed order, whose end the run has not reached at a step."""
+    length = find_length(loader)
+    if length is None:
+        return True
+    samplers = _list_nested_samplers(loader)
+    shuffles = any(isinstance(each, _SHUFFLING) or getattr(each, "shuffle", False) is True for each in samplers)
+    return length > step and not shuffles

@@ -118,8 +118,8 @@ class Leaving:
         run = self._run
         run.has_left = True
         reshard(self._script.model)
-        if not run.is_over and not has_stepped:
-            self._common.check_last_weights()
+        reloads = run.reloads
+        written = {} if run.is_over or has_stepped else self._common.copy_last_writes()
         clock = self._script.clock.time if self._script.clock.is_used else 0
         has_notice = run.preemption.seconds is not None and clock != run.settings.steps
         if run.worker is not None and has_notice and not run.is_over:
@@ -129,8 +129,10 @@ class Leaving:
         run.is_exchanging = True  # the other processes wait here
         run.follow()
         run.is_exchanging = False
+        if run.reloads == reloads:  # otherwise the server has found these weights faulty
+            self._common.restore_writes(written)
         if not run.is_over and not has_notice:
-            run.warn(describe_departure(run.settings, run.step, clock))
+            run.log(describe_departure(run.settings, run.step, clock))
 
     def _choose_ending(self, clock: int) -> Ending:
         """Return what the end of this loop means for the others."""

@@ -1,10 +1,10 @@
-"""What a worker tells its user of the course of the run."""
+"""What a worker tells its user of the course of the run, and the repeated batches at which it stops."""
 
 from __future__ import annotations
 
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.federation.worker import draws
 from quorate.loops.federation.worker.connection import Connection
+from quorate.loops.script import search
 from quorate.loops.step.watched import WatchedScript
 from quorate.programs.common.status import is_verbose
 from quorate.programs.local_steps.planner import describe_rare_averages
@@ -13,6 +13,9 @@ from quorate.programs.rounds.choice import describe_pace
 from quorate.programs.rounds.messages import State
 
 _SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
+_SAME_BATCH = "another process has begun with the same batch"
+_SHUFFLE = "shuffle by the global generators within the `with`, or pass the loader or its generator as `sampler=`"
+_CONTINUE = "iterate over `quorate.split_work(loader)`, or begin at `loop.steps`"
 FIRST_STEPS = 16
 """The steps of a worker after which its speed is known."""
 
@@ -23,6 +26,8 @@ class Notices:
     def __init__(self, script: WatchedScript, run: Connection) -> None:
         self._script = script
         self._run = run
+        self.has_predecessor = False
+        """Whether a worker may have left the run before this one has joined."""
         self._has_told_weight = False
         self._has_told_skew = False
         self._counted_from = (0, 0)  # this worker's steps and the run's, from which its speed counts
@@ -38,14 +43,17 @@ class Notices:
         if pace.skew and not self._has_told_skew and not run.settings.own_data:
             self._has_told_skew = True
             run.log(f"step {run.step}: {describe_skew(pace.skew)}")
-        is_restarted_party = run.settings.own_data and run.first_step > 0
-        if run.state.same_batch and not is_restarted_party:  # whose predecessor has had the same data
-            run.warn(
-                Unresolved(
-                    "another process has begun with the same batch, so they may duplicate each other's work; shuffle by"
-                    " the global generators within the `with`, or pass the loader or its generator as `sampler=`"
-                )
-            )
+        if run.state.same_batch and not self._script.findings.is_accepted("same batches"):
+            self._report_same_batch()
+
+    def _report_same_batch(self) -> None:
+        """Stop one of two workers that have begun together. Any other may just have repeated its predecessor."""
+        run = self._run
+        if not (run.first_step or self.has_predecessor or run.is_over or run.has_left):
+            problem = f"{_SAME_BATCH}, so they duplicate each other's work"
+            self._script.findings.require_accepted("same batches", problem, _SHUFFLE)
+        elif not (run.settings.own_data and run.first_step):
+            run.log_once(f"{_SAME_BATCH}; for different batches, {_SHUFFLE}")
 
     def print_choice(self) -> None:
         """Show the pace that "auto" has chosen."""
@@ -56,22 +64,23 @@ class Notices:
             if self._script.clock.is_used and (text := describe_rare_averages(run.state.pace.cycle)):
                 run.log(text)
 
-    def warn_of_repeated_samples(self, knows_place: bool) -> None:
-        """Tell a replacement that begins its data anew. Augmentations would hide that from a comparison of batches."""
+    def check_place_in_data(self, knows_place: bool) -> None:
+        """Stop a replacement that would repeat the start of data whose end the run has not reached.
+
+        Augmentations would hide that from a comparison of batches. All processes of a worker call this.
+        """
         run = self._run
-        if run.worker is None or not run.worker.averager.welcome.has_predecessor:
-            return
         step = run.first_step
         draws_own_batches = run.settings.audits or any(self._script.noisy_optimizers) or run.settings.own_data
-        if step and not (run.is_over or knows_place or draws_own_batches) and draws.may_repeat_samples(step):
-            run.warn(
-                Unresolved(
-                    f"this worker joins at step {step}, but begins its data anew, so it may repeat the samples of a"
-                    " worker that it replaces, and leave others out. Iterate over `quorate.split_work(loader)`, or"
-                    " begin at `loop.steps`; batches that are drawn at random by a global generator, or by one that is"
-                    " given as `sampler=`, need neither"
-                )
-            )
+        if not (step and self.has_predecessor) or run.is_over or draws_own_batches:
+            return
+        loaders = search.find_loaders() if run.team.is_first and not knows_place else []
+        joins = f"this worker joins at step {step}, but begins its data anew"
+        if run.team.follow_numbers([int(any(draws.repeats_prefix(each, step) for each in loaders))])[0]:
+            problem = f"{joins}, so the run would repeat their first samples, and leave later ones out"
+            self._script.findings.require_accepted("repeated samples", problem, _CONTINUE)
+        elif not (knows_place or loaders):
+            run.log(f"{joins}; unless it draws its batches at random, {_CONTINUE}")
 
     def tell_weight(self) -> None:
         """Say once what the run minimises, if this worker makes so few of its steps that the weightings differ."""

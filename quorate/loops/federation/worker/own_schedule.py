@@ -7,7 +7,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 
+from quorate.core.torch_internals import list_inner_schedulers
 from quorate.loops.script.schedulers import Schedulers, can_be_called, find_position
 from quorate.loops.step.shared_rates import QueuedRates, queue_rates
 from quorate.loops.work.repeated_calls import RepeatedCalls
@@ -32,6 +34,11 @@ class Record(NamedTuple):
     calls: Sequence[int]
 
 
+def _may_rise_after_end(scheduler: Any) -> bool:
+    inner = list_inner_schedulers(scheduler)
+    return isinstance(scheduler, CosineAnnealingLR | LambdaLR) or any(map(_may_rise_after_end, inner))
+
+
 class OwnSchedule:
     """The rates of a script's optimizers, and its schedulers.
 
@@ -45,6 +52,8 @@ class OwnSchedule:
         self.has_schedulers = bool(schedulers)
         self.can_be_called = all(map(can_be_called, schedulers))
         """Whether calls without arguments take the schedulers to any later place."""
+        self.may_rise_after_end = any(map(_may_rise_after_end, schedulers))
+        """Whether a rate may rise again if the run outlasts the script's own loop, as a cosine does."""
         self.has_counted = False
         """Whether a scheduler has counted the last step."""
         self.has_moved_back = False

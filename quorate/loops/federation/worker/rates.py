@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from quorate.core.errors import QuorateError
-from quorate.core.warning_kinds import SpeedLimit, Unresolved
+from quorate.core.warning_kinds import SpeedLimit
 from quorate.loops.federation.worker.clock_schedule import ClockSchedule
 from quorate.loops.federation.worker.connection import Connection
 from quorate.loops.federation.worker.fresh_optimizers import FreshOptimizers
@@ -24,6 +24,11 @@ from quorate.training.division import Pieces
 from quorate.training.rate_tolerance import find_memory
 
 _OTHER_WORKER = "another worker has no `split_work`, or another kind of optimizer; run the same script on all"
+_UNKNOWN_LENGTH = (
+    "the run has no `steps`, so it ends with a worker's own loop. If the workers skip steps or join late, that is after"
+    " the end of the learning rate schedule, where the rate may rise again",
+    "give the loop's length as `steps` to all workers, and start the server again with it as `--steps`",
+)
 
 
 class RunRates:
@@ -106,14 +111,15 @@ class RunRates:
         schedules.worker = run.number
         schedules.round_steps = 2 * run.state.pace.cycle
         self._rates = schedules.begin_step(run.step, run.made, run.state.schedule)
-        if run.step > run.made and run.settings.steps is None:
-            run.warn(
-                Unresolved(
-                    "this worker has skipped steps, but the length of the run is unknown: it ends when a worker's own"
-                    " loop does, which may be after the end of a learning rate schedule; give `steps` to all workers"
-                )
-            )
+        if not run.made and run.settings.steps is None and schedules.own.may_rise_after_end:
+            self._require_no_skipped_steps()
         return run.step > run.made or schedules.has_taken_over
+
+    def _require_no_skipped_steps(self) -> None:
+        """Refuse a run that may outlast its schedule. With shared gradients, only a latecomer has skipped steps."""
+        run = self._run
+        if run.first_step or not run.settings.always_shares:
+            self._script.findings.require_accepted("unknown length", *_UNKNOWN_LENGTH)
 
     def propose(self, optimizer: int) -> Proposal:
         """Return the run's learning rates for an optimizer, and the factors that the server has measured."""
@@ -129,7 +135,7 @@ class RunRates:
         run = self._run
         clock = self._script.clock
         self._trials = trials
-        self._by_clock = ClockSchedule(clock, self._script.optimizers, run.number, run.step, run.warn)
+        self._by_clock = ClockSchedule(clock, self._script.optimizers, run.number, run.step, run.warn, run.log_once)
         division = self._script.division
         processes = run.team.size // run.shards
         division.node_size = processes

@@ -16,7 +16,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from quorate.core.warning_kinds import Unresolved, WarningText
+from quorate.core.log import print_event
+from quorate.core.warning_kinds import Expense, Unresolved, WarningText
 from quorate.loops.federation.worker.own_schedule import OwnSchedule, Record
 from quorate.loops.script.wrappers import _count_optimizer_steps
 from quorate.loops.step.shared_rates import are_equal, are_near, describe_difference, follow_rates, read_rates
@@ -44,6 +45,7 @@ class Schedules:
         worker: This worker's number.
         processes: The number of its processes.
         warn: Shows a warning once.
+        log: Shows a line.
     """
 
     def __init__(
@@ -53,12 +55,14 @@ class Schedules:
         worker: int,
         processes: int,
         warn: Callable[[WarningText], None],
+        log: Callable[[str], None] = print_event,
     ) -> None:
         self._optimizers = optimizers
         self._list_schedulers = list_schedulers
         self.worker = worker
         self._processes = processes
         self._warn = warn
+        self._log = log
         self._has_loaded = bool(optimizers[0].state)
         self.has_taken_over = False
         """Whether the schedulers have got the numbers of another worker's."""
@@ -77,7 +81,7 @@ class Schedules:
         self._uses_runs_step = False
         self._contradictions = 0
         self._doubted: Schedule | None = None  # the run's schedule, if the script's first rates were far from it
-        self._has_warned = False
+        self._has_told_rate = False
         self.own = OwnSchedule(optimizers, list_schedulers(), self.loaded_steps)
 
     def describe(self) -> Schedule:
@@ -217,9 +221,10 @@ class Schedules:
         counts_epochs = self.own.has_schedulers and not (self.own.has_counted or self._is_by_hand)
         if is_source and self._first_step and counts_epochs:
             self._warn(
-                Unresolved(
+                Expense(
                     f"the run's scheduler now counts the epochs of this worker, which began at step {self._first_step},"
-                    " so it may be up to one epoch late; one that is called in each step would continue exactly"
+                    " so the steps of one unfinished epoch may not count for it; one that is called in each step would"
+                    " continue exactly"
                 )
             )
 
@@ -235,14 +240,12 @@ class Schedules:
                     f" so the rate stays at the last one that any script has reached; {_REMEDY}"
                 )
             )
-        elif rates is not own and not self._has_warned and self._is_far_from(rates):
-            self._has_warned = True
+        elif rates is not own and not self._has_told_rate and self._is_far_from(rates):
+            self._has_told_rate = True
             its, common = describe_difference(own, rates)
-            self._warn(
-                Unresolved(
-                    f"this worker trains at the run's learning rate {common}, though its script has set and sees {its};"
-                    f" if that follows the script's own counter, {_REMEDY}"
-                )
+            self._log(
+                f"this worker trains at the run's learning rate {common}, though its script has set and sees {its};"
+                f" if that follows the script's own counter, {_REMEDY}"
             )
         return None if rates == own else rates
 

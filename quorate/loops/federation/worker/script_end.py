@@ -18,7 +18,7 @@ from statistics import median
 
 import torch
 
-from quorate.core.warning_kinds import Unresolved
+from quorate.core.warning_kinds import Expense
 from quorate.loops.federation.worker.short_passes import ShortPasses
 from quorate.loops.node.team import Team
 
@@ -115,9 +115,9 @@ class ScriptEnd:
             self._undo.enter_context(self._passes.shorten())
         return verdict != _Verdict.LEAVE
 
-    def describe_cut_passes(self, made: int) -> Unresolved:
+    def describe_cut_passes(self, made: int) -> Expense:
         """Return the warning for a script that has reached its end with `made` steps, in shortened passes."""
-        return Unresolved(
+        return Expense(
             f"the run ended before the script's loop, so {self.cut_passes} passes over the training data were cut"
             " short. What it does after each epoch has seen the final model; what it does after a number of steps"
             f" above {made} has not run, and its last training losses are of few batches"

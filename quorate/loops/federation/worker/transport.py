@@ -14,8 +14,8 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.core.log import print_event
 from quorate.core.prng import Rand
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.federation.member.invitation import Invitation, read_invitation
+from quorate.loops.federation.member.link import GrpcLink
 from quorate.loops.federation.member.model_parts import ModelParts
 from quorate.loops.federation.parties.worker import PartyWorker
 from quorate.loops.federation.setup import Settings, to_worker
@@ -57,6 +57,11 @@ _SECOND_WITH = (
     "the server's run has ended with an earlier `with quorate.distributed(...)` of this script, so this one would train"
     " nothing",
     "use one `with` for all epochs; for another training, start the server with another --out",
+)
+_OWN_PARAMETERS = (
+    "the script changes parameters that no optimizer of the loop trains. With differential privacy, a robust"
+    " aggregator, audits or FSDP2, the workers can't exchange these, so they would end with different models",
+    "keep these parameters outside `model`",
 )
 _FINISHED: ContextVar[int] = ContextVar("finished training", default=0)
 """The random number of the last training that this script has seen to its end."""
@@ -160,11 +165,9 @@ class ServerTransport:
             self.party.check_program(run.settings.program, self._script.model, steps_locally=True)
         self._follow_pace()
         if run.is_over:
-            run.warn(
-                Unresolved(
-                    "the server's run has ended already, so this worker trains nothing, and gets its last model; for"
-                    " a new run, start the server with another --out"
-                )
+            run.log(
+                "the server's run has ended already, so this worker trains nothing, and gets its last model; for a new"
+                " run, start the server with another --out"
             )
 
     def _get_training(self) -> int:
@@ -199,12 +202,13 @@ class ServerTransport:
         (self._number,) = team.wait_for_numbers([identity.number])
         run.number = to_worker(self._number)
         list_schedulers = partial(self._objects.list_schedulers, optimizers)
-        self._rates.schedules = Schedules(optimizers, list_schedulers, run.number, team.size, run.warn)
+        self._rates.schedules = Schedules(optimizers, list_schedulers, run.number, team.size, run.warn, run.log)
         welcome = self._begin_rounds(model, stack) if team.is_first else None
         self.leaving.script_end = ScriptEnd(team, run.now if team.is_first else None, stack)
         run.follow()
         run.first_step = run.step
         same_generator, same_samplers, warms_up, scale = team.gather(welcome)[0]
+        self._check_newcomer(link if team.is_first else None)
         self._undone.begin(run)
         if run.step and warms_up and not _count_optimizer_steps(optimizers[0]):
             self._rates.fresh.begin(run.step, scale)
@@ -219,6 +223,23 @@ class ServerTransport:
             note += "; this worker's random generators were reseeded, so that its batches differ from the others'"
         for line in (note, *protections):
             run.log(line)
+
+    def _check_newcomer(self, link: GrpcLink | None) -> None:
+        """Refuse a worker that differs from the first one, unless the run's course explains that."""
+        run = self.processes
+        own = None
+        if link is not None and run.worker is not None:
+            own = (link.difference, link.differs_only_in_rates, run.worker.averager.welcome.has_predecessor)
+        difference, differs_only_in_rates, self._notices.has_predecessor = run.team.gather(own)[0]
+        if not difference:
+            return
+        # A script that resumes from its checkpoint has the settings that its schedule has set for that step.
+        has_resumed = any(each.state for each in self._script.optimizers)
+        if run.step and (has_resumed or (differs_only_in_rates and not run.is_over)):
+            run.log(f"this worker {difference}; it trains at the run's learning rates")
+            return
+        remedy = "run the same script on all workers; for a new run, start the server with another --out"
+        self._script.findings.require_accepted("different settings", f"this worker {difference}", remedy)
 
     def _begin_rounds(self, model: dict[str, Tensor], stack: ExitStack) -> tuple[bool, bool, bool, float | None]:
         """Wait for the run's model; return the fields of the welcome that all processes need."""
@@ -345,6 +366,9 @@ class ServerTransport:
             return
         if not run.made:
             self._look_at_first_step()
+        if not run.is_over:
+            self.common.require_lasting_writes()
+            self._require_constant_untrained()
         run.made += 1
         leaving.is_in_step = False
         leaving.script_end.count_step()
@@ -365,6 +389,16 @@ class ServerTransport:
             leaving.send_last_steps(has_stepped=True)
             leaving.end_script()
 
+    def _require_constant_untrained(self) -> None:
+        """Refuse changes of untrained parameters that the workers can't exchange; look after 1, 2, 4, ... steps."""
+        run = self.processes
+        if self._untrained is None and run.made.bit_count() == 1 and self._has_own_parameters():
+            self._script.findings.require_accepted("own parameters", *_OWN_PARAMETERS)
+
+    def _has_own_parameters(self) -> bool:
+        parts = self.processes.parts
+        return parts.compute_frozen_checksum() != parts.setup.frozen
+
     def _send_changes(self, worker: PartyWorker) -> None:
         run = self.processes
         if run.made == 1:
@@ -383,9 +417,7 @@ class ServerTransport:
     def _look_at_first_step(self) -> None:
         script = self._script
         clock = script.clock
-        self._notices.warn_of_repeated_samples(
-            clock.is_used or clock.was_read or self._rates.schedules.loaded_steps > 0
-        )
+        self._notices.check_place_in_data(clock.is_used or clock.was_read or self._rates.schedules.loaded_steps > 0)
         if not self._protections.hides_data and script.describe_data():
             script.tell_of_repeated_data("if the other workers read the same data")
         # Shared gradients are the same at all parties, whatever their batches are.
@@ -436,11 +468,9 @@ class ServerTransport:
         run = self.processes
         self.leaving.finish()
         if self._untrained is not None and run.is_over and not run.is_preempted:
-            self._untrained.unify()
-        elif run.parts.compute_frozen_checksum() != run.parts.setup.frozen:
-            run.warn(
-                Unresolved("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
-            )
+            self._untrained.unify(self.common.restored)
+        elif self._has_own_parameters():
+            run.log("parameters that no optimizer of the loop trains have changed; this worker keeps its own")
         if run.is_over:
             _FINISHED.set(self._get_training())
         self._party.finish()

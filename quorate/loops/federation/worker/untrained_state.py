@@ -6,6 +6,8 @@ the script has changed, such as a counter, gets one worker's values. Masks show 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from torch import Tensor
 
 from quorate.core.warning_kinds import Expense
@@ -40,10 +42,15 @@ class UntrainedState:
         """Look for moving averages."""
         self._watch.end_step(list_script_variables)
 
-    def unify(self) -> None:
-        """Exchange what this worker has found with the others that have found it; nothing is sent otherwise."""
+    def unify(self, written: Mapping[str, Tensor]) -> None:
+        """Exchange what this worker has found with the others that have found it; nothing is sent otherwise.
+
+        Args:
+            written: The trained parameters that have the script's last writes, which become the workers' mean.
+        """
         run = self._run
         tensors = self._list_tensors()
+        tensors |= {_name_sum(terms.MEAN_AT_END, name, each): each for name, each in written.items()}
         of_processes = run.team.gather(sorted(tensors))
         if not of_processes[0]:
             return

@@ -77,6 +77,7 @@ async def test_a_worker_learns_its_run_and_how_its_optimizer_differs(server):
     assert first.admitted.run == wire.RunClaim(name="run", folder="id")
     assert (first.admitted.position, first.admitted.warning) == (None, "")
     assert other.admitted.warning == "has the optimizer Adam, where the run has SGD"
+    assert not other.admitted.differs_only_in_rates
     assert server.setup == make_setup()
     server.count_violation(server.peers[1], "nonsense")
     assert [each.problem for each in server.describe()] == [

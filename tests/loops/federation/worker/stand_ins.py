@@ -58,7 +58,8 @@ class Link:
     def __init__(self):
         self.time = 100.0
         self.identity = SimpleNamespace(name="anna", number=1)
-        self.warning = ""
+        self.difference = ""
+        self.differs_only_in_rates = False
         self.is_connected = True
         self.is_released = True
         self.is_closed = False
@@ -201,7 +202,7 @@ class Process:
         self.global_seeds = []
         self.cleanup = ExitStack()
 
-    def join(self, group=None, scheduler=(), sampler=(), audited=None, **settings):
+    def join(self, group=None, scheduler=(), sampler=(), audited=None, accept=(), **settings):
         patch = self._monkeypatch.setattr
         patch(transport, "read_invitation", lambda *_: Invitation(SimpleNamespace(name="fleet", number=0), True))
         patch(connection, "GrpcLink", self.link.open)
@@ -213,9 +214,8 @@ class Process:
         settings = Settings(**{"program": "local_sgd", "steps": 1000} | settings)
         objects = ScriptObjects(scheduler, sampler, ())
         team = Team(group, group)
-        self.loop = FederatedLoop(
-            self.model, self.optimizers, settings, "", team, 45.0, objects, None, audited, "mine", None, group
-        )
+        arguments = (settings, "", team, 45.0, objects, None, audited, "mine", None, group)
+        self.loop = FederatedLoop(self.model, self.optimizers, *arguments, accept=accept)
         self.cleanup = self.loop._cleanup
         self.transport = self.loop._step.transport
         self.script = self.loop._script

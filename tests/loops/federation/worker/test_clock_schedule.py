@@ -20,7 +20,8 @@ class Worker:
         optimizer = torch.optim.SGD([torch.zeros(1)], 0.5)
         self.group = optimizer.param_groups[0]
         self.warnings = []
-        self.schedule = ClockSchedule(self.clock, [optimizer], OWN, 10, self.warnings.append)
+        self.lines = []
+        self.schedule = ClockSchedule(self.clock, [optimizer], OWN, 10, self.warnings.append, self.lines.append)
 
     def choose_rates(self, steps, rates=(0.25,), source=OTHER, period=1):
         state = make_state({"period": period}, schedule=Schedule(rates=rates, sources=(source,)))
@@ -47,12 +48,12 @@ def test_missing_rates_and_those_of_other_groups_are_not_followed():
 
 
 @pytest.mark.parametrize(("period", "patience"), [(1, 16), (5, 20)])  # 16 steps, or two cycles of two fragments
-def test_a_constant_rate_gives_way_to_the_runs_and_gets_a_warning_later(period, patience):
+def test_a_constant_rate_gives_way_to_the_runs_and_says_so_later(period, patience):
     worker = Worker()
     assert worker.choose_rates(31, period=period) == [None] * patience + [(0.25,)] * (31 - patience)
-    assert not worker.warnings
+    assert not worker.lines
     worker.choose_rates(1, period=period)
-    assert "rate 0.25, though its script sees 0.5" in worker.warnings[0]
+    assert "rate 0.25, though its script sees 0.5" in worker.lines[0]
 
 
 def test_a_new_rate_is_seen_a_step_later_and_restarts_the_count():

@@ -161,7 +161,7 @@ def test_a_worker_claims_the_given_run_and_then_the_one_that_has_admitted_it(ser
     assert (own.wait_for_identity().name, own.is_connected) == ("anna", False)
     claim = wire.RunClaim(name="mine", folder="id")
     server.admit(run=claim, warning="has another rate")
-    assert (own.is_connected, own.warning, server.welcome()) == (True, "has another rate", 4)
+    assert (own.is_connected, own.difference, server.welcome()) == (True, "has another rate", 4)
     assert server.lines[-1].endswith("as `anna`, for the run `mine`")
     server.cut()
     assert (own.is_connected, server.last.run) == (False, claim)

@@ -20,8 +20,6 @@ from quorate.privacy.secure_aggregation.common.vaults import identity
 from quorate.programs.rounds.messages import Hello, Packet, Question, Reply, Schedule
 from tests.loops.federation.worker.stand_ins import DPOptimizer, Group, make_model
 
-pytestmark = pytest.mark.filterwarnings("error:this worker joins at step")  # which pyproject.toml ignores
-
 HELLO = Hello(process=7, checksum=1, crc=2, generators=(3, 4), samplers=5)
 
 

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 from torch.optim import SGD, Adam
-from torch.optim.lr_scheduler import LambdaLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
@@ -26,11 +26,13 @@ from quorate.programs.rounds.messages import PARAMETERS, Cursor, Report, Schedul
 from quorate.training.optimizer_trial import Behaviour
 from tests.loops.federation.worker.stand_ins import DPOptimizer, Group
 
-pytestmark = pytest.mark.filterwarnings("error:this worker joins at step")  # which pyproject.toml ignores
-
 
 def warns(text, when=True):
     return pytest.warns(QuorateWarning, match=text) if when else nullcontext()
+
+
+def refuses(text, when=True):
+    return pytest.raises(QuorateError, match=text) if when else nullcontext()
 
 
 def use_adam(process):
@@ -109,8 +111,7 @@ def test_a_replacement_with_opacus_and_without_a_ledger_is_refused(make_process)
 def test_with_opacus_the_server_chooses_no_seed_and_gets_no_logged_value(make_process, step, is_last):
     process = make_process(step=step, is_last=is_last, same_generator=True, same_samplers=True)
     process.optimizers = [DPOptimizer(process.optimizers[0])]
-    with warns("has ended already", when=is_last):
-        process.join()
+    assert process.join().count_lines("has ended already") == is_last
     quorate.log(loss=1.0)
     process.step()
     report = process.rounds.take_report(True)
@@ -146,10 +147,36 @@ def test_processes_with_different_invitations_are_refused(process):
         process.join(Group(other))
 
 
-def test_the_servers_warning_is_shown(process):
-    process.link.warning = "has another `eps`"
-    with warns("this worker has another `eps`"):
-        process.join()
+@pytest.mark.parametrize(
+    ("welcome", "only_rates", "has_state", "is_refused"),
+    [
+        ({}, True, True, True),
+        ({"step": 5}, False, False, True),
+        ({"step": 5}, True, False, False),
+        ({"step": 5}, False, True, False),
+        ({"step": 5, "is_last": True}, True, False, True),
+    ],
+)
+def test_different_settings_are_refused_unless_a_schedule_explains_them(
+    make_process, welcome, only_rates, has_state, is_refused
+):
+    for accept in ([], ["different settings"]):
+        process = use_adam(make_process(**welcome))
+        process.link.difference = "has another `eps`"
+        process.link.differs_only_in_rates = only_rates
+        if has_state:
+            process.step()
+        with refuses("this worker has another `eps`", when=is_refused and not accept):
+            process.join(accept=accept)
+
+
+def test_all_processes_refuse_different_settings(make_process):
+    first = Group()
+    for group in (first, Group(first)):
+        process = make_process()
+        process.link.difference = "has another `eps`" if group is first else ""
+        with refuses("another `eps`"):
+            process.join(group)
 
 
 # Learning rates and updates.
@@ -318,7 +345,7 @@ def test_the_speed_counts_from_a_newcomers_first_round_or_from_a_reload(make_pro
 
 
 @pytest.mark.parametrize("excuse", [None, "start", "no predecessor", "clock", "reads steps", "checkpoint", "shuffles"])
-def test_a_replacement_that_begins_its_data_anew_is_warned(make_process, heap, excuse):
+def test_a_replacement_that_begins_its_data_anew_is_refused(make_process, heap, excuse):
     process = make_process(step=0 if excuse == "start" else 9, has_predecessor=excuse != "no predecessor")
     if excuse == "checkpoint":
         use_adam(process).step()
@@ -327,13 +354,13 @@ def test_a_replacement_that_begins_its_data_anew_is_warned(make_process, heap, e
         process.loop._step.begin_clock()
     if excuse == "reads steps":
         assert process.loop.steps == 9
-    if excuse == "shuffles":
-        loader = DataLoader(range(9), shuffle=True)
-        heap += [loader, iter(loader)]
-        next(heap[-1])
-        process.transport._has_loader_to_compare = False
-    with warns("joins at step 9, but begins its data anew", when=excuse is None):
+    loader = DataLoader(range(90), shuffle=excuse == "shuffles")
+    heap += [loader, iter(loader)]
+    next(heap[-1])
+    process.transport._has_loader_to_compare = False
+    with refuses("joins at step 9, but begins its data anew", when=excuse is None):
         process.step()
+    assert bool(process.rounds.updates) == (excuse is not None)
 
 
 @pytest.mark.parametrize(("checksums", "masks", "notes"), [([5], False, 1), ([], False, 0), ([5], True, 0)])
@@ -357,10 +384,25 @@ def test_a_checkpoint_of_the_workers_own_model_gets_a_warning_in_the_next_step(p
         process.step()
 
 
-def test_skipped_steps_of_a_run_without_a_length_get_one_warning(process):
-    process.join(steps=None).step(skipped=1)
-    with warns("the length of the run is unknown"):
+@pytest.mark.parametrize(
+    ("step", "settings", "is_refused"),
+    [
+        (0, {"steps": None}, True),
+        (0, {"steps": None, "accept": ["unknown length"]}, False),
+        (0, {"steps": None, "program": "synchronous_sgd"}, False),
+        (5, {"steps": None, "program": "synchronous_sgd"}, True),
+        (5, {}, False),
+    ],
+)
+def test_a_cosine_needs_the_runs_length_if_steps_may_be_skipped(make_process, step, settings, is_refused):
+    process = make_process(step=step)
+    process.join(scheduler=CosineAnnealingLR(process.optimizers[0], 10), **settings)
+    with refuses("the run has no `steps`", when=is_refused):
         process.step()
+
+
+def test_skipped_steps_need_no_length_without_a_schedule(process):
+    process.join(steps=None).step(skipped=1)
     process.step()
 
 
@@ -490,16 +532,28 @@ def test_a_step_without_news_sends_no_tensors(process):
     group.broadcast.assert_not_called()
 
 
-@pytest.mark.filterwarnings("error:another process has begun")
 def test_a_restarted_party_may_begin_with_the_batch_of_its_predecessor(make_process):
     process = make_process(step=9).join(own_data=True)
     process.step(same_batch=True)
 
 
-def test_only_the_first_process_warns_and_prints(team):
+@pytest.mark.parametrize("welcome", [{"step": 9}, {"has_predecessor": True}])
+def test_a_replacement_may_begin_with_the_batch_of_its_predecessor(make_process, welcome):
+    process = make_process(**welcome).join()
+    process.step(same_batch=True)
+    process.step()
+    assert process.count_lines("the same batch") == 1
+
+
+def test_all_processes_refuse_the_same_batch(team):
+    for each in team:
+        with refuses("the same batch"):
+            each.step(same_batch=True)
+
+
+def test_only_the_first_process_prints(team):
     first, second = team
-    with warns("the same batch"):
-        first.step(same_batch=True, pace={"skew": 0.5})
+    first.step(pace={"skew": 0.5})
     second.link.lines.clear()
     second.step()
     assert (second.link.lines, second.transport.processes.now(), second.transport.processes.read_own_seconds()) == (
@@ -519,8 +573,8 @@ def test_averaged_shows_the_servers_model_on_all_processes_and_common_on_the_fir
         assert each.read_weights() == [0.5] * 3
     with first.loop.common():
         assert first.read_weights() == [1, 2, 3]
-    with warns("only the first process"), second.loop.common():
-        assert second.read_weights() == [0.5] * 3
+    with refuses("only the first process"), second.loop.common():
+        pass
 
 
 # SIGTERM and errors.
@@ -644,12 +698,37 @@ def test_a_load_is_refused_if_it_changes_a_trained_or_a_frozen_parameter(process
         process.step() if changed == "weight" else process.leave()
 
 
-def test_a_write_after_the_last_step_gets_a_warning(process):
-    process.join().step()
+@pytest.mark.parametrize("is_faulty", [False, True])
+def test_a_write_after_the_last_step_outlasts_the_last_model_unless_it_is_a_fault(process, is_faulty):
+    async def finish(clock, ending):
+        process.rounds.set_common([7, 7, 7])
+        process.rounds.parts.write(process.rounds.common)
+        process.rounds.reloads += is_faulty
+        process.rounds.is_over = True
+
+    process.join(aggregator="median").step()
     process.step()
-    torch.nn.init.ones_(process.model.bias)
-    with warns("writes to `bias`"):
-        process.leave()
+    torch.nn.init.constant_(process.model.bias, 3)
+    process.rounds.finish = finish
+    process.leave()
+    assert process.read_weights() == [7, 7, 7 if is_faulty else 3]
+
+
+@pytest.mark.parametrize("settings", [{}, {"steps": 9}, {"codec": "identity"}, {"accept": ["rounded writes"]}])
+def test_a_constraint_needs_the_runs_length_if_changes_are_compressed(process, settings):
+    process.join(**{"steps": None} | settings).step()
+    process.model.bias.data.clamp_(max=0.1)
+    with refuses("writes to `bias`", when=not settings):
+        process.step()
+
+
+@pytest.mark.parametrize("accept", [[], ["own parameters"]])
+def test_a_robust_run_refuses_changes_of_untrained_parameters(process, accept):
+    process.model.bias.requires_grad_(False)
+    process.join(aggregator="median", accept=accept).step()
+    process.model.bias.data += 1
+    with refuses("no optimizer of the loop trains", when=not accept):
+        process.step()
 
 
 def test_a_worker_has_its_own_model_from_its_first_step_until_it_leaves(process):
@@ -661,8 +740,8 @@ def test_a_worker_has_its_own_model_from_its_first_step_until_it_leaves(process)
         process.rounds.common[PARAMETERS][2] = bias
         assert has_own_model() == differs
     process.rounds.ends_with_worker = False
-    with warns("has left at step 1 of 1000"):
-        process.leave()
+    process.leave()
+    assert process.count_lines("has left at step 1 of 1000") == 1
     assert not has_own_model()
 
 
@@ -751,7 +830,7 @@ def test_a_worker_that_has_left_at_the_end_of_its_schedule_makes_no_further_step
     process.rounds.ends_with_worker = False
     process.join(scheduler=scheduler).step(skipped=1)
     scheduler.step()
-    with warns("has left at step 2|loop is left"), pytest.raises(RunEnded):
+    with warns("loop is left"), pytest.raises(RunEnded):
         process.step()
 
 
