@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import quorate
-from quorate.core.errors import QuorateWarning, RunError
+from quorate.core.errors import RunError
 from tests.loops.roles import is_computed
 
 MASKED = {"secure_aggregation": True, "workers": 3}
@@ -36,27 +36,21 @@ def train(machine, batches, epochs=2, validates=False, split=False, program="aut
     return [*seen, model.weight.detach()[0]]
 
 
-def run(world, raises=True):
-    """Return the scripts' results, and their warnings."""
-    with pytest.warns(QuorateWarning) as caught:
-        results = world.run(raises=raises)
-    return results, " ".join(str(each.message) for each in caught)
-
-
 @pytest.mark.parametrize("program", ["auto", "local_sgd"])
 def test_a_small_masked_party_without_samples_ends_the_run_and_all_learn_the_remedy(world, program):
     machines = [
         world.start(train, n, batches=b, steps=500, program=program, **MASKED) for n, b in enumerate((3, 250, 250))
     ]
-    _, warned = run(world, raises=False)
+    world.run(raises=False)
+    said = " ".join(machines[0].lines)
     assert all("a masked sum needs 3" in str(each.error) for each in machines[1:])
     record = world.stored[0]
     assert f"ended after only {record.step} of its 500 steps" in record.early_end
     assert "samples=len(dataset)" in record.early_end
     assert all(record.early_end in each.lines for each in (world, *machines[1:]))
-    assert "ends there, too, unless three other workers" in warned
-    assert "samples=len(dataset)" in warned
-    assert "continues without it" not in warned
+    assert "ends there, too, unless three other workers" in said
+    assert "samples=len(dataset)" in said
+    assert "continues without it" not in said
 
 
 @pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
@@ -113,6 +107,6 @@ def test_a_loop_that_default_masks_cut_short_ends_with_an_error(world):
 
 def test_the_last_worker_is_not_told_that_the_run_goes_on(world):
     machine = world.start(train, 0, batches=10, steps=500)
-    run(world)
+    world.run()
     (line,) = (each for each in machine.lines if "has left at step 20 of 500" in each)
     assert "goes on only if other workers have steps left" in line

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import quorate
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.loops.federation.worker.loop import FederatedLoop
 from tests.integrations.launch import in_tiers, require_cases_pass
 from tests.loops.federation import machines
@@ -332,8 +332,7 @@ def test_a_newcomer_ends_the_run_with_its_schedule_if_the_length_is_unknown(worl
     rates = []
     world.at(2.0, world.start(script, 0).kill)
     world.start(script, 1, at=1.0)
-    with pytest.warns(QuorateWarning, match="give `steps`"):
-        assert world.run() == [31]
+    assert world.run() == [31]
     assert min(rates) == 0
 
 

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 import quorate
-from quorate.core.errors import QuorateWarning, RunError
+from quorate.core.errors import RunError
 from quorate.programs.rounds import rule
 from quorate.programs.rounds.messages import Call, InvalidMessage, Pace, Packet, Update, Upload, Welcome
 from quorate.programs.rounds.outer_model import OuterModel
@@ -151,8 +151,8 @@ def test_a_long_break_loses_no_step_at_the_start_or_when_the_pace_changes(world,
     world.start(count_up, 0, count=150, **settings)
     distant = world.start(count_up, 1, count=50, latency=0.03, **settings)
     world.at(time, lambda: distant.cut(5))
-    with pytest.warns(QuorateWarning, match="has left"):
-        world.run()
+    world.run()
+    assert any("has left" in line for each in world.machines for line in each.lines)
     assert count_models(distant) == 1
     assert applied[1] == pytest.approx(50, abs=1e-6)
 
@@ -724,8 +724,8 @@ def test_robust_workers_that_all_leave_early_do_not_wait_for_others(world):
     for number in range(4):
         world.start(count_up, number, latency=0.001 + 0.02 * number, **settings)
     world.at(0.85, lambda: world.machines[3].cut(0.3))
-    with pytest.warns(QuorateWarning, match="has left"):
-        world.run(until=10)
+    world.run(until=10)
+    assert any("has left" in line for each in world.machines for line in each.lines)
 
 
 def test_a_server_that_takes_a_newer_model_keeps_its_stored_outer_momentum(monkeypatch):

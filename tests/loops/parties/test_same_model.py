@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import quorate
-from quorate.core.errors import QuorateWarning, RunError
+from quorate.core.errors import QuorateError, RunError
 from tests.integrations.launch import require_cases_pass
 from tests.loops.federation.virtual import World
 from tests.loops.parties.personal import ROWS, make_rows, train
@@ -51,10 +51,18 @@ def test_the_personal_heads_of_the_manual_serve_parties_with_opposite_labels(wor
     assert body.equal(other_body)
 
 
-def test_a_head_in_the_optimizer_of_the_body_is_shared_with_a_warning(world):
+def test_a_head_in_the_optimizer_of_the_body_is_refused(world):
     start(world, is_personal=False)
-    with pytest.warns(QuorateWarning, match=r"2 parameters of the shapes \[2, 8\], \[2\] outside .* second optimizer"):
-        (first, _), (second, _) = world.run()
+    with pytest.raises(
+        QuorateError, match=r"(?s)2 parameters of the shapes \[2, 8\], \[2\] outside .* second optimizer"
+    ):
+        world.run()
+
+
+def test_a_head_in_the_optimizer_of_the_body_is_shared_if_that_is_accepted(world):
+    start(world, is_personal=False)
+    world.accepted.add("shared parameters")
+    (first, _), (second, _) = world.run()
     assert min(first, second) < 0.7
 
 

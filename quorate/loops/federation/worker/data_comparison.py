@@ -53,7 +53,9 @@ def compare_loaders(script: WatchedScript, run: Connection, sums: ServerSums) ->
     Raises:
         QuorateError: If the workers' data don't suit the script.
     """
-    own = run.team.gather(_describe(script) if run.team.is_first else None)[0]
+    momentum = max(find_memory(each).momentum for each in script.optimizers)
+    needs_same_data = script.clock.is_used or (run.settings.program == "auto" and not can_find_skew(momentum))
+    own = run.team.gather(_describe(script, needs_same_data) if run.team.is_first else None)[0]
     found = None if own is None else sums.count("loaders", own, is_needed=False)
     if found is None:
         return None
@@ -67,12 +69,9 @@ def compare_loaders(script: WatchedScript, run: Connection, sums: ServerSums) ->
     if has_same_contents and not has_same_keys and own_share < 1 and share > 1 + _TOLERANCE:
         raise QuorateError(*_OVERLAP)
     are_comparable = random_ones < 0.5 and not is_random
-    if script.given.data is None and (not has_same_keys or (are_comparable and not has_same_contents)):
-        if script.clock.is_used:
-            raise QuorateError(*_DIFFERENT)
-        momentum = max(find_memory(each).momentum for each in script.optimizers)
-        if run.settings.program == "auto" and not can_find_skew(momentum):
-            raise QuorateError(*_UNMEASURED)
+    differs = not has_same_keys or (are_comparable and not has_same_contents)
+    if needs_same_data and differs and script.given.data is None:
+        raise QuorateError(*(_DIFFERENT if script.clock.is_used else _UNMEASURED))
     if script.clock.is_used:  # which gives all loops one length
         return False
     mean = length / workers
@@ -82,7 +81,7 @@ def compare_loaders(script: WatchedScript, run: Connection, sums: ServerSums) ->
     return not have_one_length or abs(own_length - mean) > _TOLERANCE
 
 
-def _describe(script: WatchedScript) -> Sequence[float] | None:
+def _describe(script: WatchedScript, reads_whole: bool) -> Sequence[float] | None:
     """Return this worker's numbers for the sum; None if it has no loader with a length."""
     loader = _find_loader() if script.loader is None else script.loader
     length = find_length(loader)
@@ -90,7 +89,7 @@ def _describe(script: WatchedScript) -> Sequence[float] | None:
         return None
     selection = Selection()
     if script.given.data is None and not isinstance(loader.dataset, IterableDataset):
-        selection = describe_selection(loader, reads_whole=script.clock.is_used)
+        selection = describe_selection(loader, reads_whole)
     checksums = [each % _CHECKSUMS for each in (selection.contents, selection.keys)]
     return [selection.is_random, *checksums, selection.share, log(length), log(length) ** 2]
 
