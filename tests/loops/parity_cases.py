@@ -245,9 +245,9 @@ DIFFERENCES = {
         "",
     ),
     "writes to weights": (
-        make_script(LOCAL | {"steps": None}, after_step=lambda model, *_: model[0].bias.zero_()),
+        make_script(LOCAL | {"steps": None, "codec": "int8"}, after_step=lambda model, *_: model[0].bias.zero_()),
         "",
-        "write them again",
+        "only roughly",
     ),
 }
 """By words of the manual's row: the script, and what a process group and a federation say."""
