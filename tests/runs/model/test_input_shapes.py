@@ -93,8 +93,8 @@ def test_a_loop_keeps_the_only_known_length_and_warns(tmp_path, capsys):
 
 
 class Branching(nn.Linear):
-    def forward(self, x):
-        return super().forward(x.mean(1) if x.shape[1] > 3 else x.sum(1))
+    def forward(self, tokens):
+        return super().forward(tokens.mean(1) if tokens.shape[1] > 3 else tokens.sum(1))
 
 
 @pytest.mark.slow
