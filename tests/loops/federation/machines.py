@@ -20,6 +20,7 @@ from quorate.cli.commands import main
 from quorate.core.errors import QuorateWarning
 from quorate.core.jsonl import read_lines
 from quorate.loops.federation import wire
+from quorate.loops.findings import Findings
 from quorate.network.identity import provisioning
 from tests.commands import until
 from tests.copies import renew_thread_pool
@@ -57,6 +58,8 @@ class Machine:
         for stream in (1, 2):
             os.dup2(os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND), stream)
         warnings.simplefilter("always", QuorateWarning)
+        is_accepted = Findings.is_accepted  # many scripts have made-up gradients, or one batch for all workers
+        Findings.is_accepted = lambda own, name: name == "same batches" or is_accepted(own, name)
         try:
             torch.save(function(*args, **kwargs), "result.pt")
         except BaseException:

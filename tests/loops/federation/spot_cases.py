@@ -80,9 +80,9 @@ def case_a_new_server_continues_a_lost_run_but_not_a_stopped_one(folder):
         secret = net.create_secret(4)
         shutil.copytree(folder / "net", folder / "image")
         net.start(count, until_step=20, federation=secret).result()  # so that the next one has another number
-        old = net.start(count, federation=secret, momentum=1e-9)
+        old = net.start(count, federation=secret, momentum=1e-9, accept=["different settings"])
         await_training(old)
-        assert all("has the `momentum` 1e-09, where the run has 0" in each.log for each in (old, net.server))
+        assert "has the `momentum` 1e-09, where the run has 0" in net.server.log
         replace_server(net)
         until(lambda: any(each.get("worker_steps") for each in net.rounds()), 60)
         assert net.rounds()[0]["step"] >= 25
