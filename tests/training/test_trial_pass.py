@@ -15,7 +15,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.memory import stand_in_for_larger
 from quorate.core.prng import Rand
 from quorate.runs.recipe.given import build_recipe
-from quorate.runs.self_check import run_self_check
+from quorate.runs.self_check import SelfCheckError, run_self_check
 from quorate.tasks import Data, Task
 from quorate.tasks.partitions.iid import iid
 from quorate.training.allocations import Allocations
@@ -214,8 +214,8 @@ def test_counting_model_and_loss_train_as_in_a_plain_loop(name, tmp_path):
 def test_self_check_names_state_that_workers_would_share(kind):
     task = Task(partial(make_model, [kind]), functional.cross_entropy, DATA, DATA)
     recipe = build_recipe(task, make_tables(workers=1))
-    (warning,) = run_self_check(recipe, 1, recipe.training(1, None), simulated=True).findings.warnings
-    assert f"changes `1.{kind}" in warning
+    with pytest.raises(SelfCheckError, match=rf"changes `1\.{kind}"):
+        run_self_check(recipe, 1, recipe.training(1, None), simulated=True)
 
 
 @pytest.mark.integration
