@@ -16,6 +16,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import quorate
+from quorate.core.errors import QuorateWarning
 from quorate.core.release_rules import RULES_OF_0_9
 from quorate.federated.evaluation import ClientEvaluator
 from quorate.runs import final_model
@@ -273,9 +274,8 @@ def test_test_loss_that_may_be_no_mean_is_not_averaged_over_batches(mean, large)
     values, problems = made.measure(made.initial())
     assert "test_loss" not in values
     assert "declare its denominator" in problems["test_loss"]
-    batches = [(len(y), task.loss(x, y).item()) for x, y in zip(FOUR.split(16), LABELS.split(16), strict=True)]
-    of_trainer = sum(size * loss for size, loss in batches) / len(LABELS)
-    assert measure(replace(task, rules=RULES_OF_0_9))[0]["test_loss"] == pytest.approx(of_trainer)
+    with pytest.warns(QuorateWarning, match="the test loss is a mean over batches"):
+        measure(replace(task, rules=RULES_OF_0_9))
 
 
 class Causal(Scores):

@@ -20,4 +20,4 @@ def case_workers_have_the_rates_of_rank_zero_without_a_wait(folder):
 
 
 if __name__ == "__main__":
-    run_cases(globals(), ignored="all 2 processes have computed the same")
+    run_cases(globals(), ignored="rank 1 has the learning rate|all 2 processes have computed the same")

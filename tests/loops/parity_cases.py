@@ -145,6 +145,7 @@ MISTAKES = {
     "and extrapolate": make_script(DILOCO, after_step=lambda model, *_: model[0].bias.data.zero_()),
     "would be undone": make_script(after_step=step_within_average),
     "saves this worker's own": make_script(after_step=lambda model, *_: model.state_dict()),
+    "validates this worker's own": make_script(after_step=lambda model, *_: model.eval()),
     "a trial of the optimizer `Unreadable` has failed": with_optimizer(Unreadable),
 }
 """By a part of their warning or error."""

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import io
 import os
 import random
 import warnings
-from contextlib import contextmanager, nullcontext, redirect_stderr, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from types import SimpleNamespace
 
@@ -40,14 +39,6 @@ def expect_on_rank_zero(*texts):
     said = [str(each.message) for each in caught]
     assert len(said) == (0 if int(os.environ["RANK"]) else len(texts)), said
     assert all(text in each for text, each in zip(texts, said, strict=False)), said
-
-
-@contextmanager
-def expect_line_on_rank_zero(text):
-    """Require that rank 0 prints a text once, and that nobody warns."""
-    with expect_on_rank_zero(), redirect_stderr(io.StringIO()) as output:
-        yield
-    assert output.getvalue().count(text) == (os.environ["RANK"] == "0"), output.getvalue()
 
 
 def case_all_generators_differ_within_the_loop_and_are_equal_afterwards(folder):
@@ -94,7 +85,7 @@ def case_all_follow_the_rates_of_rank_zero(folder):
         model, optimizer = habits.create()
         host = habits.Host(partial(quorate.distributed, **settings))
         with (
-            expect_line_on_rank_zero("rank 1 has the learning rate 0.002, but rank 0 has 0.02"),
+            expect_on_rank_zero("rank 1 has the learning rate 0.002, but rank 0 has 0.02"),
             host.distribute(model, optimizer),
         ):
             for step in range(40):
@@ -128,7 +119,7 @@ def case_a_script_is_told_once_that_it_uses_its_own_model(folder):
         train(save_both, (5, 9))
     with expect_on_rank_zero("last save came before the last average"):
         train(save_both, (5, 10))
-    with expect_line_on_rank_zero("the script validates this worker's own model"):
+    with expect_on_rank_zero("the script validates this worker's own model"):
         train(lambda model, _: habits.Host().validate(model))
     with expect_on_rank_zero("the script saves this worker's own model"):
         train(lambda model, _: habits.save(model))

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from quorate.core.log import print_event
-from quorate.core.warning_kinds import Expense, WarningText
+from quorate.core.warning_kinds import Unresolved, WarningText
 from quorate.loops.script.hooks import LoadHook, replace_module_method
 from quorate.loops.script.module_calls import NextCall
 
@@ -34,16 +34,12 @@ class OwnModelUses:
 
     Args:
         has_own_model: Returns whether the model differs from the common one now.
-        warn: Shows a warning, for a file that lacks steps.
-        log: Shows a line, which tells a validation which model it has measured.
+        warn: Shows a warning.
     """
 
-    def __init__(
-        self, has_own_model: Callable[[], bool], warn: Callable[[WarningText], None], log: Callable[[str], None]
-    ) -> None:
+    def __init__(self, has_own_model: Callable[[], bool], warn: Callable[[WarningText], None]) -> None:
         self._has_own_model = has_own_model
         self._warn = warn
-        self._log = log
         self.before_use: Callable[[str], bool | None] = lambda kind: False
         """Called before each use; it may load the common model. It returns True for a use that comes in every step."""
         self.on_mode: Callable[[bool], None] = lambda is_training: None
@@ -53,7 +49,7 @@ class OwnModelUses:
         self._call = NextCall(self._note_validated_weights)
         self._validated: object = None
         self._networks: list[nn.Module] = []
-        self._told: set[str] = set()
+        self._has_warned = False
         self._has_checkpoints = False  # of its own model with its optimizer, which resume exactly if all save them
         self._shows_old_model = False
         self.has_any_use = False
@@ -145,26 +141,18 @@ class OwnModelUses:
             self._shows_old_model = before
 
     def _report(self, uses: Collection[str]) -> None:
-        if self._told.issuperset(uses):
-            return
-        self._told.update(uses)
-        text = (
-            f"the script {' and '.join(sorted(uses, reverse=True))} this worker's own model, which lacks the others'"
-            " steps since the last average; for the common model, do that within `with loop.common():`, or after the"
-            " loop has ended"
-        )
-        if SAVES in uses:  # a hook can't see what becomes of a `state_dict`
-            text += (
-                ". Each `state_dict()` or copy of the model counts as a save, such as that of a best model. If only"
-                " a moving average reads it, nothing needs to change"
+        if not self._has_warned:
+            self._has_warned = True
+            text = (
+                f"the script {' and '.join(sorted(uses, reverse=True))} this worker's own model, which differs from the"
+                " workers' common one; do that within `with loop.common():`, or after the loop has ended"
             )
-        self._tell(uses, text)
-
-    def _tell(self, uses: Collection[str], text: str) -> None:
-        if SAVES in uses:
-            self._warn(Expense(text))
-        else:
-            self._log(text)
+            if SAVES in uses:  # a hook can't see what becomes of a `state_dict`
+                text += (
+                    ". Each `state_dict()` or copy of the model counts as a save, such as that of a best model. If only"
+                    " a moving average reads it, nothing needs to change"
+                )
+            self._warn(Unresolved(text))
 
     def report(self, may_resume: bool) -> None:
         """Report the uses since the last step, except for a file that `may_resume` exactly with those of the others."""
@@ -197,10 +185,11 @@ class OwnModelUses:
         uses = self._old | self._own
         if uses or self._evaluating:
             argument = "as `steps`" if steps is None else f"as `steps={steps}`"
-            self._tell(
-                uses,
-                f"the script's last {'save' if SAVES in uses else 'validation'} came before the last average, so it"
-                f" lacks the final model; repeat it after the loop has ended, or give its length {argument}",
+            self._warn(
+                Unresolved(
+                    f"the script's last {'save' if SAVES in uses else 'validation'} came before the last average, so it"
+                    f" lacks the final model; repeat it after the loop has ended, or give its length {argument}"
+                )
             )
         elif self._has_checkpoints and not all_save:
             self._report([SAVES])

@@ -15,7 +15,8 @@ import torch
 from torch import Tensor
 
 from quorate.core.host_copies import copy_to_host, mark_copies
-from quorate.core.log import print_event
+from quorate.core.warning_kinds import Unresolved
+from quorate.loops.script_warnings import warn_in_script
 
 _ROUNDING = 1e-6  # processors may round a cosine differently
 _NEAR = 0.1  # the relative difference of two rates of a smooth schedule that are a few steps apart
@@ -122,11 +123,11 @@ class SharedRates:
         self._own: Sequence[float] = ()
         self._common: Sequence[float] = ()
         self._age = 0  # the steps since the last comparison
-        self._has_told = False
+        self._has_warned = False
         self.have_differed = False
         self._apart = 0  # comparisons in a row
         self.patience = 0
-        """The comparisons in a row for which the rates may be far apart without a message."""
+        """The comparisons in a row for which the rates may be far apart without a warning."""
         self.is_absent = False
         """Whether this process passes the others' steps, so that its script has set no rates for them."""
         self.absent: Sequence[int] = ()
@@ -177,13 +178,15 @@ class SharedRates:
         # A scheduler is a step behind if its worker's `GradScaler` has skipped one, which is nobody's mistake.
         other = next((number for number, each in enumerate(rows) if not are_near(each, rows[0])), None)
         self._apart = 0 if other is None else self._apart + 1
-        if other is not None and self._apart > self.patience and rank == 0 and not self._has_told:
-            self._has_told = True
+        if other is not None and self._apart > self.patience and rank == 0 and not self._has_warned:
+            self._has_warned = True
             its, common = describe_difference(rows[other], rows[0])
-            print_event(
-                f"rank {other} has the learning rate {its}, but rank 0 has {common}; all workers now follow rank 0,"
-                " though the others' scripts see their own rates. For equal rates, give a scheduler the same metric,"
-                " and load the same checkpoint, on all processes"
+            warn_in_script(
+                Unresolved(
+                    f"rank {other} has the learning rate {its}, but rank 0 has {common}; all workers now follow rank"
+                    " 0, though the others' scripts see their own rates. Give a scheduler the same metric, and load"
+                    " the same checkpoint, on all processes"
+                )
             )
 
     def compare_queued(self, gathered: Sequence[Tensor], rank: int) -> None:

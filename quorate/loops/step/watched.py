@@ -88,11 +88,7 @@ class WatchedScript:
         self.between_passes = BetweenPasses()
         self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
         self.writes = [Writes(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
-        self.uses = OwnModelUses(
-            self.has_own_model,
-            lambda text: self._transport.processes.warn(text),
-            lambda text: self._transport.processes.log(text),
-        )
+        self.uses = OwnModelUses(self.has_own_model, lambda text: self._transport.processes.warn(text))
         self.uses.measure_weights = lambda: [each.measure() for each in self.writes]
         self.clock = Clock()
         self.division = Division()

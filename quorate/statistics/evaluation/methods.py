@@ -7,7 +7,7 @@ from typing import Literal
 
 from scipy import special
 
-from quorate.core.warning_kinds import DataLimit, Expense
+from quorate.core.warning_kinds import DataLimit, Expense, Unresolved
 from quorate.statistics.evaluation.findings import Findings
 from quorate.statistics.evaluation.histogram import TOLERANCE
 from quorate.statistics.inputs.predictions import Outcome
@@ -68,7 +68,7 @@ _DESIGNS: dict[Design, str] = {
         f" {_OVERLAP}"
     ),
 }
-_SEEN = DataLimit(
+_SEEN = Unresolved(
     "Test rows repeat training rows, so the metrics are optimistic, and can't show whether federating helps. Remove"
     " the copies; or leave out the test data, and set `held_out = 0.2` in [program], or `test = 0.2` for a table."
 )

@@ -15,9 +15,9 @@ from typing import Any
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
-from quorate.core.log import print_once
 from quorate.core.model_draws import seed_evaluation
 from quorate.core.normalizer import IGNORED, compute_normalizer, is_sum, unwrap_loss
+from quorate.core.warning_kinds import Unresolved, issue_warning
 from quorate.tasks import Data, accuracy, accuracy_of_probabilities, count_correct, own_loss
 from quorate.training.gradient import describe_exception
 from quorate.training.losses.loss_calls import LossCalls
@@ -40,9 +40,9 @@ _UNKNOWN_DENOMINATOR = (
     " function is a mean, declare"
     " its denominator: `loss.normalizer = len`, or `loss.normalizer = lambda y: (y != PAD).sum()`"
 )
-_MEAN_OF_BATCHES = (
-    "the denominator of the loss is not known, so an evaluation takes the mean of its batches' losses, weighted by"
-    " their numbers of samples, as `Trainer` does"
+_NOT_EXACT = Unresolved(
+    "the test loss is a mean over batches, which may differ from the loss of the whole set; if a loss function is a"
+    " mean, declare its denominator: `loss.normalizer = lambda y: (y != PAD).sum()`"
 )
 
 
@@ -113,7 +113,7 @@ def measure_pieces(
             del values[LOSS]
             problems[LOSS] = _UNKNOWN_DENOMINATOR
         elif not means[LOSS].is_exact:
-            print_once(_MEAN_OF_BATCHES)
+            issue_warning(_NOT_EXACT)
     if held is None:
         problems |= {name: _TOO_LARGE.format(name=name) for name in others}
     elif others:

@@ -73,20 +73,13 @@ def test_a_loop_that_is_longer_than_the_run_is_left_without_a_warning(world, rec
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("at_end", [copy.deepcopy, torch.nn.Module.state_dict])
-def test_a_last_save_before_the_last_average_is_reported(world, at_end):
+@pytest.mark.parametrize("at_end", [copy.deepcopy, torch.nn.Module.state_dict, habits.Host().validate])
+def test_a_last_use_before_the_last_average_is_reported(world, at_end):
     world.start(train, 0, count=10, seconds=0.1, at_end=at_end)
     with pytest.warns(QuorateWarning) as caught:
         world.run()
     assert "lacks the final model; repeat it after the loop has ended" in str(caught[-1].message)
     assert "`steps=10`" in str(caught[-1].message)
-
-
-@pytest.mark.integration
-def test_a_last_validation_before_the_last_average_is_named_in_the_log(world):
-    machine = world.start(train, 0, count=10, seconds=0.1, at_end=habits.Host().validate)
-    world.run()
-    assert any("last validation came before the last average" in line for line in machine.lines)
 
 
 @pytest.mark.integration

@@ -116,7 +116,7 @@ def test_a_checkpoint_has_the_average_and_the_loops_state_resumes_each_workers_o
     assert run_workers(script) == [(1.5, 1), (1.5, 3)]
 
 
-def test_a_last_validation_of_the_mean_is_reported_if_the_program_ends_with_another_model(capsys):
+def test_a_last_validation_of_the_mean_is_reported_if_the_program_ends_with_another_model():
     async def average():
         pass
 
@@ -128,9 +128,8 @@ def test_a_last_validation_of_the_mean_is_reported_if_the_program_ends_with_anot
                 worker.model.eval()
 
     run_workers(partial(script, True), 1)
-    assert "last validation" not in capsys.readouterr().err
-    run_workers(partial(script, False), 1)
-    assert "last validation came before the last average" in capsys.readouterr().err
+    with pytest.warns(QuorateWarning, match="last validation came before the last average"):
+        run_workers(partial(script, False), 1)
 
 
 @pytest.fixture

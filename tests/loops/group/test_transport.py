@@ -270,14 +270,14 @@ def test_checkpoints_of_own_models_are_reported_unless_all_ranks_save_them():
         run_workers(partial(script, 1))
 
 
-def test_rates_that_no_round_has_compared_are_compared_at_the_end(capsys):
+def test_rates_that_no_round_has_compared_are_compared_at_the_end():
     def script(worker):
         with worker.open(make_program(resumable_in_loop=False)):
             worker.step()
             worker.optimizer.param_groups[0]["lr"] += worker.rank
 
-    run_workers(script)
-    assert "rank 1 has the learning rate 2" in capsys.readouterr().err
+    with pytest.warns(QuorateWarning, match="rank 1 has the learning rate 2"):
+        run_workers(script)
 
 
 @pytest.mark.parametrize(("data", "notes"), [([[7], [7]], 1), ([[7], [8]], 0), ([[], []], 0), ([[7]], 0)])
@@ -580,7 +580,7 @@ def test_equal_first_batches_stop_a_run_whose_clock_would_count_them(has_clock):
 
 
 @pytest.mark.parametrize(("later_steps", "accept"), [(1, []), (1, ["own model"]), (0, [])])
-def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(capsys, later_steps, accept):
+def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(recwarn, later_steps, accept):
     def script(worker):
         with worker.open(average_every(4), accept=accept) as loop:
             worker.step()
@@ -594,7 +594,7 @@ def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(c
             run_workers(script)
         return
     assert run_workers(script) == [2 * (1 + later_steps)] * 2
-    assert ("had no common model" in capsys.readouterr().err) == (not accept)
+    assert any("had no common model" in str(each.message) for each in recwarn) == (not accept)
 
 
 def test_the_common_model_covers_all_optimizers_and_their_states_outlast_the_loop():

@@ -60,6 +60,7 @@ def case_scripts_give_one_machines_results(folder):
             patch.setattr("quorate.programs.scaling.rule.find_gain", lambda *_, gain=gain: gain)
             if habits.accumulation > 1:  # by the real times of such short steps, "auto" may rightly not divide them
                 set_link(patch, 1e6)
+            warnings.filterwarnings("ignore", "the script's last validation came before")  # as these runs are short
             runs = gather(run_script(habits, rank, partial(quorate.distributed, **settings)))
             if rank == 0:
                 follows_speeds = settings.get("program") == "auto"

@@ -25,6 +25,7 @@ def test_in_a_process_group(tmp_path, ranks, first, count):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the script's last validation came before")
 @pytest.mark.parametrize("seed", range(200, 200 + ROUNDS * len(LOADERS)))
 def test_in_a_federation(monkeypatch, seed):
     habits = Habits.draw(seed)._replace(stops="never")
