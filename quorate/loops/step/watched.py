@@ -83,7 +83,6 @@ class WatchedScript:
         _require_own_optimizers(self.model, self.optimizers)
         self.layers = _list_layers(optimizer)
         """Each optimizer after those that wrap it, such as Lookahead."""
-        self._device = next(self.model.parameters()).device
         self.shown = ShownModel(self.model)
         self.between_passes = BetweenPasses()
         self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
@@ -282,7 +281,7 @@ class WatchedScript:
         self.between_passes.close()
         self.findings.raise_deferred()
         # A CUDA graph replays kernels, but no Python hooks.
-        if self._device.type == "cuda" and torch.cuda.is_current_stream_capturing():
+        if next(self.model.parameters()).is_cuda and torch.cuda.is_current_stream_capturing():
             raise QuorateError(
                 "a CUDA graph captures `optimizer.step()`, so its replays would train each worker alone",
                 'call `optimizer.step()` outside `torch.cuda.graph`, or use `torch.compile(mode="reduce-overhead")`',
