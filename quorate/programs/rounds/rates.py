@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from statistics import harmonic_mean, median
 
+from quorate.core.log import Problem
 from quorate.exchange.codecs.common.properties import get_fidelity
 from quorate.programs.local_steps.skew import can_find_skew, describe_skew
 from quorate.programs.rounds.different_data import SkewWatch
@@ -142,9 +143,9 @@ class Rates:
         if not self._method.is_robust:
             record.pace = record.pace.model_copy(update={"skew": skew})
         elif skew:  # liars could slow the rounds
-            self._tell_once("skew", f"step {record.step}: {_UNCORRECTED}")
+            self._tell_once("skew", Problem(f"step {record.step}: {_UNCORRECTED}"))
         if record.pace.skew:
-            self._tell_once("skew", f"step {record.step}: {describe_skew(record.pace.skew)}")
+            self._tell_once("skew", Problem(f"step {record.step}: {describe_skew(record.pace.skew)}"))
 
     def _tell_once(self, topic: str, text: str) -> None:
         if topic not in self._told:
