@@ -209,7 +209,9 @@ def test_a_users_program_may_have_a_setting_named_like_a_protection(monkeypatch,
 
 
 def test_nested_federated_loops_get_their_own_settings_and_are_open_to_split_work(monkeypatch):
-    def make_loop(model, optimizer, chosen, federation, group, timeout, objects, offload, audited, run, own, *_):
+    def make_loop(
+        model, optimizer, chosen, federation, group, timeout, objects, offload, audited, run, own, *_, accept
+    ):
         loop = SimpleNamespace()
         transport = SimpleNamespace(party=SimpleNamespace(own=own), processes=None, has_server=False)
         loop._script = SimpleNamespace(has_own_model=bool, uses=SimpleNamespace(), division=SimpleNamespace())

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.core.torch_internals import get_parameter_table, list_inner_schedulers
+from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.epoch_count import count_epochs
 from quorate.loops.script.same_data import is_split
 from quorate.loops.script.schedulers import Schedulers, ends_after
@@ -328,7 +329,7 @@ class Work:
         assert self.passes is not None
         self.passes.report.finish(own_seconds, workers, self._is_cut_off(), self.script.division.gives_one_machine_step)
         for problem, remedy in self._find_wrong_lengths(strides_left=0):  # of a run whose length was not known
-            self.processes.log(f"{problem}; {remedy}")
+            self.processes.warn(Unresolved(f"{problem}; {remedy}"))
 
     def _find_wrong_lengths(self, strides_left: int) -> Iterator[tuple[str, str]]:
         """Yield the problem and the remedy of each schedule that seems to be built for DDP."""

@@ -204,7 +204,7 @@ def test_a_step_is_refused_while_a_cuda_graph_captures_the_models_device(monkeyp
     script = make_script()
     monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
     script.require_possible_step()
-    monkeypatch.setattr(script, "_device", torch.device("cuda"))
+    monkeypatch.setattr(torch.nn.Parameter, "is_cuda", True, raising=False)
     with pytest.raises(QuorateError, match="CUDA graph"):
         script.require_possible_step()
     monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: False)

@@ -376,7 +376,7 @@ def case_what_can_not_be_shortened_is_said(folder):
     assert "shortens nothing" in listen(partial(take_steps, quorate.split_work(range(2))), program="diloco", period=2)
     with pytest.raises(QuorateError, match="different orders"):
         listen(partial(take_steps, quorate.split_work(random.Random(rank).sample(range(200), 200))))
-    assert "no step" in listen(lambda run: list(quorate.split_work(range(3))))
+    assert "no step" not in listen(lambda run: list(quorate.split_work(range(3))))  # it calls no model
     assert "rank 0: 1" in listen(partial(take_steps, quorate.split_work(range(1 + rank))))
     with pytest.raises(QuorateError, match="run at once"):
         listen(lambda run: [take_steps(quorate.split_work(range(2)), run) for _ in quorate.split_work(range(2))])
