@@ -64,6 +64,34 @@ def test_slow_and_late_workers_have_the_runs_rates_and_save_its_last_model(world
     assert len(results[0][0].rates) < len(results[1][0].rates) / 2
 
 
+@pytest.mark.integration
+def test_a_newcomers_first_rate_is_that_of_the_step_after_it_has_compared_its_data(world, monkeypatch):
+    loader = torch.utils.data.DataLoader(torch.arange(200.0)[:, None] / 200, 2, shuffle=True)
+    monkeypatch.setattr("quorate.loops.script.search.find_loaders", lambda: [loader])
+
+    def script(machine, **settings):
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 100)
+        rates = {}
+        settings |= {"steps": 100, "period": 3, "scheduler": scheduler}
+        with quorate.distributed(model, optimizer, "local_sgd", **settings) as loop:
+            optimizer.register_step_pre_hook(lambda *_: rates.update({loop.steps: optimizer.param_groups[0]["lr"]}))
+            for x in loader:
+                machine.sleep(0.1)
+                optimizer.zero_grad()
+                model(x).square().mean().backward()
+                optimizer.step()
+                scheduler.step()
+        return rates
+
+    world.start(script, 0)
+    world.start(script, 1, at=2.0, latency=0.4)
+    first, rate = min(world.run()[1].items())
+    assert first > 10
+    assert rate == pytest.approx(0.01 * (1 - first / 100))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("habit", [*habits.EACH_STEP, *habits.EACH_EPOCH, *habits.FOREIGN])
 def test_a_schedule_outlives_all_workers_that_began_it(world, habit):

@@ -14,6 +14,7 @@ from sklearn.metrics import roc_auc_score
 import quorate
 from quorate.core.errors import QuorateWarning
 from quorate.loops.federation.parties import noisy_validations, pooling
+from quorate.loops.parties.noisy_counts import _SCORE_EDGES
 from quorate.loops.privacy.payments import Payments
 from quorate.programs.rounds.messages import Term, Total
 from tests.loops.federation.parties.validations import FolderWorld
@@ -83,7 +84,8 @@ def test_a_validation_is_paid_for_and_has_the_noise_of_its_price(world, paid, mo
     risks = runs[0].model(x).detach().softmax(1)[:, 1]
     line = json.loads(Path("run/validations.jsonl").read_text().splitlines()[-1])
     assert line["values"] == runs[0].results[-1]
-    assert line["values"]["auc"] == pytest.approx(roc_auc_score(y, risks), abs=0.06)
+    binned = torch.bucketize(risks.contiguous(), torch.tensor(_SCORE_EDGES), right=True)  # the noise decides how much that costs
+    assert abs(line["values"]["auc"] - roc_auc_score(y, binned)) < 8 * line["noise"]["auc"] + 0.01
     assert abs(line["values"]["error"] - float(((risks > 0.5) != y).float().mean())) < 8 * line["noise"]["error"] + 1e-3
     assert any(f"± {line['noise']['auc']:.2g}" in each for each in machines[0].lines)
     assert Path("run/best.safetensors").exists()

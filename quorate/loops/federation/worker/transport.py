@@ -342,6 +342,9 @@ class ServerTransport:
         run = self.processes
         leaving = self.leaving
         self._protections.require_allowed_update(optimizer)
+        if self._has_loader_to_compare and not run.is_over:  # before the rates are chosen, as the run goes on meanwhile
+            self.common.require_no_load()
+            self._compare_loaders()
         if not leaving.is_in_step and not leaving.is_replayable:  # whose rates follow from the run's step alone
             leaving.is_in_step = True
             leaving.check_step(is_ahead=not run.is_over and self._rates.begin_step())
