@@ -78,7 +78,8 @@ def test_prepared_columns_give_the_same_inputs():
 @pytest.mark.usefixtures("forked_workers")
 def test_a_checkpoint_of_divided_steps_is_resumed_at_its_clock(script):
     path = Path("recipes/divided_loop.py")  # a copy, which gets the upgrade step: a stream has no `divide`
-    path.write_text(path.read_text().replace('"divide": 2, ', ""))
+    # Without it, both workers take the same batches by their index.
+    path.write_text(path.read_text().replace('"divide": 2, ', '"accept": ["same batches"], '))
     resumed = script.run_divided("resume")
     for program, released in EXPECTED["divided"].items():
         first = resumed[program]["first"]

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch.func import functional_call, grad, vmap
 
-from quorate.core.errors import QuorateWarning, RecipeError
+from quorate.core.errors import RecipeError
 from quorate.tasks.language.generation import OneMachine, Sampling, generate_text
 from quorate.tasks.language.pretrained import Lora, PretrainedModel
 from tests.conformance.architectures.comparison import compare, generate, gradient, make_task, write
@@ -96,7 +96,7 @@ def test_an_encoder_is_refused_with_the_setting_that_makes_it_causal(tmp_path):
 def test_weights_that_the_files_lack_are_not_silently_random(tmp_path):
     folder, file = save_tiny(tmp_path, "llama"), tmp_path / "model.safetensors"
     save_file({name: each.clone() for name, each in load_file(file).items() if "lm_head" not in name}, file)
-    with pytest.warns(QuorateWarning, match="lm_head.weight"):
+    with pytest.raises(RecipeError, match="lacks 1 weights"):
         PretrainedModel(folder, 16, None)(torch.tensor([[-5, 6, 7]]))
     with pytest.raises(RecipeError, match="stay random"):
         PretrainedModel(folder, 16, Lora())(torch.tensor([[-5, 6, 7]]))

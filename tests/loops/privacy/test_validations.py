@@ -84,7 +84,7 @@ def test_a_validation_is_paid_for_and_has_the_noise_of_its_price(world, paid, mo
     risks = runs[0].model(x).detach().softmax(1)[:, 1]
     line = json.loads(Path("run/validations.jsonl").read_text().splitlines()[-1])
     assert line["values"] == runs[0].results[-1]
-    binned = torch.bucketize(risks.contiguous(), torch.tensor(_SCORE_EDGES), right=True)  # the noise decides how much that costs
+    binned = torch.bucketize(risks.contiguous(), torch.tensor(_SCORE_EDGES), right=True)
     assert abs(line["values"]["auc"] - roc_auc_score(y, binned)) < 8 * line["noise"]["auc"] + 0.01
     assert abs(line["values"]["error"] - float(((risks > 0.5) != y).float().mean())) < 8 * line["noise"]["error"] + 1e-3
     assert any(f"± {line['noise']['auc']:.2g}" in each for each in machines[0].lines)
