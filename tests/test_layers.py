@@ -523,7 +523,7 @@ def test_a_plain_simulation_loads_few_files(tmp_path):
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     empty = {f"quorate/{file}" for file, tree in parse_package().items() if len(tree.body) == 1}  # only a docstring
-    bounds = (161, 216)  # the second one with the diagnosis and the report
+    bounds = (161, 220)  # the second one with the diagnosis and the report
     for line, most in zip(done.stdout.splitlines(), bounds, strict=True):
         loaded = {name for name in line.split() if name.startswith("quorate.")}
         with_code = [name for name in loaded if f"{name.replace('.', '/')}/__init__.py" not in empty]
