@@ -6,7 +6,7 @@ import itertools
 import random
 from functools import partial
 
-from quorate.core.errors import RunError
+from quorate.core.errors import QuorateError, RunError
 from tests.loops.federation import histories
 
 SECONDS = 0.1  # of a step
@@ -45,6 +45,11 @@ class Fleet:
         except RunError as error:
             if machine is self._machines[worker]:  # and no leftover of a stopped run
                 self.errors.append(error.problem)
+                self._start(worker, 2.0)
+        except QuorateError as error:
+            if "outside the optimizer after step 1," not in error.problem:  # a fault there looks like a script's write
+                raise
+            if machine is self._machines[worker]:
                 self._start(worker, 2.0)
 
     def cause(self, event):
