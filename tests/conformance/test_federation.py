@@ -257,6 +257,7 @@ def test_sites_with_every_kind_of_column_train_as_the_simulation_of_their_pooled
     columns = {name: draw_sites(each, seed) for seed, (name, each) in enumerate(generators.items())}
     write_tables(tmp_path, columns)
     more = {"privacy": {"secure_aggregation": "pairwise", "min_clients": 2}} if secure else {}
+    more["federation"] = {"compare_data": False}  # a column has a code for unknown values
     result, _ = federate(
         tmp_path, identities, build_recipe(tmp_path, TABLE | {"l2": 0.125, "independent_rows": True}, **more)
     )

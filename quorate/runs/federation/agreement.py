@@ -204,7 +204,8 @@ def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict
         return NOT_COMPARED
 
     def find_differences(others: Description) -> list[Difference]:
-        return judge_by_rules(differences(own, others, tells_counts=not recipe.privacy._hides_data), recipe.rules)
+        found = differences(own, others, tells_counts=not recipe.privacy._hides_data)
+        return judge_by_rules(found, recipe.rules, is_study=not recipe.plan(recipe.workers).trains)
 
     compare: Compare = find_differences
     if recipe.privacy._keeps_results:

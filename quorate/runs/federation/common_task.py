@@ -528,7 +528,8 @@ async def agree_as_client(
                 log(DataLimit(f'{left_out}; if yours has another heading, write from = "..." in {site}'))
             if recipe.federation.compare_data and not question.comparison:
                 suspect = list_suspect_columns(columns, _read_features(columns, answer), site)
-                report_differences(judge_by_rules(suspect, rules), "the others'", log)
+                is_study = not recipe.plan(recipe.workers).trains
+                report_differences(judge_by_rules(suspect, rules, is_study), "the others'", log)
             section = _name_section(recipe.tables["task"])
             for note in list_merged_categories(columns, _read_features(columns, answer)[:-1], section):
                 log(DataLimit(note))

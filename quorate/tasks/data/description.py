@@ -92,9 +92,13 @@ class Difference(NamedTuple):
     how: Literal["impossible", "unlikely", "suspect", "odd"]
 
 
-def judge_by_rules(found: Sequence[Difference], rules: ReleaseRules) -> list[Difference]:
-    """Return differences with their severity in a run; one that began before 0.10 admits suspect data."""
-    return [each._replace(how="odd") if each.how == "suspect" and rules.before_0_10 else each for each in found]
+def judge_by_rules(found: Sequence[Difference], rules: ReleaseRules, is_study: bool) -> list[Difference]:
+    """Return differences with their severity in a run.
+
+    A study admits suspect data, since its own checks judge them and follow `accept`. So does a run from before 0.10.
+    """
+    admits = is_study or rules.before_0_10
+    return [each._replace(how="odd") if each.how == "suspect" and admits else each for each in found]
 
 
 def describe(data: Data, rows: Tensor | None = None, *, shared: bool = True) -> Description | None:

@@ -4,12 +4,12 @@ The model has BatchNorm, dropout, and frozen and tied parameters. `QUORATE_ALL_C
 """
 
 import os
-from contextlib import nullcontext
 
 import pytest
 import torch
 
 from quorate.core import registry
+from quorate.core.doubts import accepting
 from quorate.federated.round_log import read_rounds
 from quorate.runs import final_model
 from tests.conformance.federated.models import FEATURES, SIZES, build_tables, simulate
@@ -47,7 +47,7 @@ def compare(run, name, settings=None, **changes):
         reference.run_round(line["accepted"])
     assert reference.round == tables["program"]["rounds"]
     is_personal = name in ("fed_per", "fed_rep", "local_only") or changes.get("buffers") == {"name": "local"}
-    with pytest.warns(UserWarning, match="are untrained") if is_personal else nullcontext():
+    with accepting(["global"] * is_personal):
         assert_same_model(run, reference.x)
     for client in range(len(SIZES)):
         assert_same_model(run, reference.client_model(client), client)

@@ -22,7 +22,7 @@ WAYS = {
     "gradients": {},
     "streaming": {"program": "streaming_sgd", "fragments": 2, "scatter": True, "codec": "int2"},
     "switch": {"program": "auto"},
-    "federation": {"program": "auto"},
+    "federation": {"program": "auto", "accept": ["unknown length"]},
 }
 DTYPES = (torch.float32, torch.bfloat16)
 

@@ -77,7 +77,8 @@ def test_other_codes_are_named():
     (each,) = found(site(0, sex=lambda sex: sex + 1))
     assert "such as 2" in each.problem
     assert each.how == "suspect"
-    assert judge_by_rules([each], ReleaseRules.from_names(["before_0_10"]))[0].how == "odd"
+    assert judge_by_rules([each], ReleaseRules.from_names(["before_0_10"]), is_study=False)[0].how == "odd"
+    assert judge_by_rules([each], ReleaseRules.from_names([]), is_study=True)[0].how == "odd"
     (each,) = found(site(0, ward=lambda ward: np.where(ward == "a", "d e", ward)))
     assert (each.how, each.hint[:30]) == ("odd", 'write values = {"d e" = "..."}')  # a ward of its own
 
