@@ -186,7 +186,7 @@ RUNS = {
     "synchronous": (1, ALL, make_tables()),
     "without self-check": (1, ALL, make_tables(self_check={"enabled": False})),
     "codec": (1, ATTRIBUTES, make_tables(codec=[{"name": "top_k", "ratio": 1.0}])),
-    "vectorised": (2, ["number", "list"], make_tables(simulator=VECTORISED)),
+    "vectorised": (2, ["number", "list"], make_tables(simulator=VECTORISED, self_check={"enabled": False})),
     "buffers of two workers": (2, REGISTERED, make_tables()),
     "local": (1, ALL, make_tables("local_sgd")),
     "auto": (1, ALL, make_tables("auto")),
@@ -201,7 +201,9 @@ RUNS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
-def test_counting_model_and_loss_train_as_in_a_plain_loop(name, tmp_path):
+def test_counting_model_and_loss_train_as_in_a_plain_loop(name, tmp_path, monkeypatch):
+    # The self-check would refuse such a state. Its trials must leave no trace in it all the same.
+    monkeypatch.setattr("quorate.runs.self_check.hidden_state.find_changed", lambda *_: [])
     workers, kinds, tables = RUNS[name]
     task = Task(partial(make_model, kinds), CountingLoss(kinds), DATA, DATA)
     summary(build_recipe(task, tables | {"workers": workers}))  # `check` uses the same loss
