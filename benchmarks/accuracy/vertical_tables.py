@@ -2,7 +2,7 @@
 
     QUORATE_DATA=FOLDER python -m benchmarks.accuracy.vertical_tables
 
-Reading: Two parties each have half of a table's columns, and train with the recipe of the manual: 1,000 steps of Adam
+Reading: Two parties each have half of a table's columns, and train with the default settings: 1,000 steps of Adam
 with 128 rows. The regression is scikit-learn's `LogisticRegression` on standardized numbers and one-hot categories. The
 accuracy is that of five-fold cross-validation, in which both get the same rows. The five tables were chosen before the
 model was designed, and no setting was tuned on them.
@@ -54,9 +54,7 @@ def score_quorate(train: pd.DataFrame, test: pd.DataFrame) -> float:
     whole = {
         "workers": 2,
         "task": task | {"classes": train[LABEL].nunique()},
-        "program": {"name": "vertical_split_learning", "steps": 1000, "batch": 128, "secret_layers": False},
-        "optimizer": {"name": "adam", "lr": 0.003},
-        "learning_rate": {"name": "cosine", "steps": 1000},
+        "program": {"name": "vertical_split_learning", "secret_layers": False},
     }
     with TemporaryDirectory() as name:
         folder = Path(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -28,6 +29,7 @@ class Traits:
         common_model: The key of the shared state that holds the model from which all workers' local steps began.
         evaluates_model: The program only scores the task's `weights` on a `split`, so its recipe has other defaults.
         joins_processes: In a loop, the processes of each machine count as one worker, which averages them in each step.
+        default_training: For a recipe without [optimizer], a function from its [program] to the tables that it gets.
     """
 
     accepts_own_training: bool = False
@@ -44,6 +46,7 @@ class Traits:
     common_model: str = ""
     evaluates_model: bool = False
     joins_processes: bool = False
+    default_training: Callable[[Mapping[str, Any]], dict[str, Any]] | None = None
 
 
 def get_traits(program: Any) -> Traits:

@@ -25,7 +25,7 @@ vertical federated learning", ICDE 2021; Li et al., "Label leakage and protectio
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import nan
 from typing import Annotated, Any, Literal
@@ -93,7 +93,16 @@ def _plan(
     )
 
 
-@with_traits(Traits(runs_in_loop=False))
+def _complete_training(program: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables with which the model of `vertical_table` reaches a logistic regression's accuracy."""
+    tables = {"program": {"batch": 128, **program}, "optimizer": {"name": "adam", "lr": 0.003}}
+    if "epochs" not in program:
+        steps = tables["program"].setdefault("steps", 1000)
+        tables["learning_rate"] = {"name": "cosine", "steps": steps}
+    return tables
+
+
+@with_traits(Traits(runs_in_loop=False, default_training=_complete_training))
 @with_plan(_plan)
 async def vertical_split_learning(
     node: Node,
@@ -109,6 +118,9 @@ async def vertical_split_learning(
     learning_rate: LearningRate = constant,
 ) -> Tensor:
     """Train for a number of steps.
+
+    A recipe without [optimizer] gets Adam with `lr = 0.003`. Its `steps` are then 1,000 by default, its `batch` is 128,
+    and its [learning_rate] is a cosine over all steps.
 
     Args:
         steps: number of updates, at least 1.

@@ -183,6 +183,19 @@ def test_settings_for_updates_are_refused():
             make_plan(partial(vertical_split_learning, **given), 3, exchange=exchange)
 
 
+def test_a_recipe_without_an_optimizer_gets_the_default_training(tmp_path):
+    write_tables(tmp_path)
+    least = {"workers": 2, "task": PARTIES["task"], "program": {"name": "vertical_split_learning"}}
+    spelled_out = least | {
+        "program": least["program"] | {"steps": 1000, "batch": 128},
+        "optimizer": {"name": "adam", "lr": 0.003},
+        "learning_rate": {"name": "cosine", "steps": 1000},
+    }
+    assert resolve(least, "a", tmp_path).tables == resolve(spelled_out, "a", tmp_path).tables
+    shorter = resolve(least | {"program": least["program"] | {"steps": 50}}, "a", tmp_path)
+    assert shorter.tables["learning_rate"]["steps"] == 50
+
+
 def recipe_of(folder, **program):
     """Write the tables of two parties, and a recipe for them."""
     write_tables(folder)

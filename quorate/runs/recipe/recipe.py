@@ -17,6 +17,7 @@ from typing import Any, get_type_hints
 from quorate.core import bundled, files, registry
 from quorate.core.errors import RecipeError, nearest_file, suggestion
 from quorate.core.prng import Rand
+from quorate.core.program_traits import get_traits
 from quorate.core.settings import (
     OLD_TABLES,
     EarlyStoppingSettings,
@@ -155,6 +156,10 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         whole = evaluation_recipe.add_defaults(whole, folder)
     tables = _read_component_tables(whole)
     program = registry.find("program", tables["program"].get("name"), folder)
+    if "optimizer" not in whole and (complete := get_traits(program).default_training):
+        added = complete(tables["program"])
+        whole = {**added, **whole, "program": added["program"]}
+        tables = _read_component_tables(whole)
     epochs = None
     accepted = registry.settings(program)
     if "epochs" in tables["program"] and "epochs" not in accepted and "steps" in accepted:
