@@ -21,11 +21,13 @@ from quorate.tasks.columns.common_units import convert_column, suggest_conversio
 from quorate.tasks.columns.conversions import is_same_unit
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.missing_codes import is_customary_code
 from quorate.tasks.data_gate.column_settings import ColumnSettings, setting_hint, toml_key
 from quorate.tasks.readers.lines import excerpt
 
 _USUAL_REACH = 10.0  # scales from the center, if the range of the training data is unknown
 _MARGIN = 1.5
+_SHIFT = 2.0  # scales between two medians, from which on the values outside are no tail of the same distribution
 _INHERITED = (
     "values",
     "missing",
@@ -167,9 +169,18 @@ def list_far_values(columns: ByName[Column], features: Iterable[Feature], ranges
         if feature.kind != "category":
             is_range = feature.name in ranges
             what = "far outside the training range" if is_range else "far from the training median"
-            far = describe_values_outside(columns[feature.name], *find_usual_range(feature, ranges), what, is_range)
+            column = columns[feature.name]
+            far = describe_values_outside(
+                column, *find_usual_range(feature, ranges), what, is_range, is_range and _is_shifted(column, feature)
+            )
             notes += far or _describe_dates_beyond_ramps(columns[feature.name], feature)
     return notes
+
+
+def _is_shifted(column: Column, feature: Feature) -> bool:
+    """Return whether the median of new numbers is far from that of the training."""
+    median = column.values.median() if column.values.dtype == pl.Float64 else None
+    return isinstance(median, float) and abs(median - feature.center) > _SHIFT * feature.scale
 
 
 def _describe_dates_beyond_ramps(column: Column, feature: Feature) -> list[str]:
@@ -192,14 +203,17 @@ def find_usual_range(feature: Feature, ranges: Mapping[str, Any]) -> tuple[float
     return low, high
 
 
-def describe_values_outside(column: Column, low: float, high: float, what: str, is_range: bool = True) -> list[str]:
+def describe_values_outside(
+    column: Column, low: float, high: float, what: str, is_range: bool = True, is_shifted: bool = False
+) -> list[str]:
     """Return a note if a column has numbers or dates outside of bounds.
 
-    Later dates and the tail of a distribution are to be expected. The note is a doubt if most numbers are outside, as
-    with another unit, or if a single number is outside repeatedly, as a code for "missing" is.
+    Later dates and the tail of a distribution are to be expected. The note is a doubt if most numbers are outside or
+    shifted, as with another unit, or if a number outside looks like a code for "missing".
 
     Args:
         is_range: Whether the bounds enclose the training's values. Otherwise, one value outside may be a usual one.
+        is_shifted: Whether the column's median is far from that of the training.
     """
     if column.values.dtype != pl.Float64:
         return []
@@ -211,8 +225,8 @@ def describe_values_outside(column: Column, low: float, high: float, what: str, 
     text = f"`{column.name}` is {what} in {count}, such as {value} in data row {rows[0] + 1}"
     is_single = column.values.gather(rows).n_unique() == 1
     is_most = 2 * len(rows) > column.values.count()
-    is_unit = is_most and (is_range or not is_single)
-    is_code = is_range and is_single and len(rows) > 1
+    is_unit = is_shifted or (is_most and (is_range or not is_single))
+    is_code = is_range and is_single and (len(rows) > 1 or is_customary_code(column.values[rows[0]]))
     if column.kind == "date" or not (is_unit or is_code):
         return [text]
     settings = "factor = ... for another unit, or missing = [...] for a code,"

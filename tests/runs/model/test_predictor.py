@@ -38,15 +38,15 @@ def test_files_frames_and_rows_give_the_same_columns(run, tmp_path):
 @pytest.mark.parametrize(
     ("change", "note"),
     [
-        ({"age": 999}, "`age` is far outside the training range in 1 of 2 rows, such as 999"),
+        ({"age": 250}, "`age` is far outside the training range in 1 of 3 rows, such as 250"),
         ({"ward": "north"}, "`ward`: unknown categories"),
     ],
 )
 def test_unusual_values_are_pointed_out(run, change, note):
     with pytest.warns(QuorateWarning, match=note):
-        run.predict([ROW | change, ROW])
+        run.predict([ROW | change, ROW, ROW])
     with roles.serve_whole_model(run.folder, None, None, BatchSettings()) as running:
-        assert note in running.service.predict_rows([ROW | change, ROW])[1]["notes"][0]
+        assert note in running.service.predict_rows([ROW | change, ROW, ROW])[1]["notes"][0]
 
 
 @pytest.mark.parametrize(
@@ -55,10 +55,12 @@ def test_unusual_values_are_pointed_out(run, change, note):
         ([ROW | {"age": 999}], "scale"),
         ([ROW | {"age": 12 * age} for age in (50, 60, 70)] + [ROW], "scale"),
         ([ROW | {"age": 999}] * 2 + [ROW] * 9, "scale"),
+        ([ROW | {"age": 999}] + [ROW] * 9, "scale"),
+        ([ROW | {"age": 2.2 * age} for age in range(45, 80, 3)], "scale"),
         ([ROW | {"ward": "E"}] * 5 + [ROW] * 20, "categories"),
         ([ROW | {"ward": "E"}, ROW | {"ward": "W"}], "categories"),
     ],
-    ids=["only row", "months", "code", "common category", "no known category"],
+    ids=["only row", "months", "code", "single code", "shifted", "common category", "no known category"],
 )
 def test_inputs_of_another_meaning_are_refused_unless_accepted(run, rows, doubt, tmp_path, monkeypatch, capsys):
     with pytest.raises(DataError, match=rf'--accept {doubt} .*accept=\["{doubt}"\]'):
