@@ -212,7 +212,9 @@ async def regression(
         findings = await rounds.run(checking)
     if findings is not None:
         findings = drop_harmless(findings, design)
-    faults = list_faults(findings or (), study.accept or ())
+    accepted = study.accept or ()
+    lost = [Finding("left out", name, -1, False, cause) for name, cause in screening.list_lost_predictors().items()]
+    faults = list_faults(findings or (), accepted) or list_faults(lost, accepted)  # other codes may be the cause
     if faults and not training.task.rules.before_0_10:
         return StoppedStudy(faults, design.schema)
 
@@ -243,6 +245,10 @@ async def regression(
         schemes = [each for each in schemes if each.kind != "cross_validation"]
     validations = [await run_unless_withheld("validation", screening.run(validate(scheme, fit))) for scheme in schemes]
     found = [each for each in validations if each is not None]
+    backwards = [Finding("reversed", schema.target.name, site) for each in found for site in each._reversed_sites]
+    if faults := list_faults(backwards, accepted):
+        return StoppedStudy(faults, design.schema)
+    findings = None if findings is None else [*findings, *backwards]
     notes = [*describe_plan(schema), *describe_subgroup(schema), *rounds.notes, *missing, *details.notes]
     if recoding is not None:
         notes += list_notes(schema, recoding, models.folds)

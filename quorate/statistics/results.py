@@ -189,6 +189,7 @@ class Validation(_Result):
     gains: dict[int, Gain] = {}
     method: str = ""
     warnings: tuple[str, ...] = ()
+    _reversed_sites: tuple[int, ...] = ()
 
     @property
     def _is_of_test_rows(self) -> bool:

@@ -35,8 +35,9 @@ _FAULTS = {
     "frequencies": "The codes of `{column}` have each other's frequencies {where}. " + _SWAP,
     "direction": (
         "`{column}` goes with the outcome in the opposite direction {where} than elsewhere, as if its codes or those of"
-        " the outcome were swapped. " + _SWAP
+        " the outcome were swapped. If so, map them with {values} below {section}, or below the outcome's section."
     ),
+    "reversed": "The model of all sites predicts `{column}` worse than chance {where}. " + _SWAP,
     "constant": "`{column}` has nearly a single value {where}, but varies elsewhere. Check how it was exported.",
     "far value": (
         "`{column}` has a value far from the others {where}. If it stands for a missing value, as 0, -1 or 999 may,"
@@ -54,6 +55,7 @@ _FAULTS = {
         "`{column}` has a single value at each site. If the rows of a site have similar outcomes, intervals would be"
         ' too narrow. Write group = "..." in [task], with a column that names the site in each row.'
     ),
+    "left out": "{cause}",
     "duplicates": "Many rows equal another one {where}. If they were exported twice, remove the copies.",
     "overlaps": "Periods of one `group` overlap {where}. If it is one person, correct them, or that time counts twice.",
     "unmatched": "`rows` lists `{column}`, which no or very few rows have {where}. Check its spelling, or its label.",
@@ -78,8 +80,8 @@ def build_error(
     """Return the error of a study that has stopped, with the remedy of each fault and the line that accepts them."""
     lines = _describe(faults, names, schema)
     entries = json.dumps(list(dict.fromkeys([*accepted, *map(_name_fault, faults)])), ensure_ascii=False)
-    problem = "\n".join(["the study has stopped before the fit, because of its data:", *lines])
-    return DataError(problem, f"if the data are right as they are, write accept = {entries} in [study]")
+    problem = "\n".join(["the study has stopped because of its data:", *lines])
+    return DataError(problem, f"if the data are right, and you want this model, write accept = {entries} in [study]")
 
 
 def word_findings(
@@ -112,6 +114,7 @@ def _describe(findings: Sequence[Finding], names: Mapping[int, str], schema: Sch
     for (column, kind), group in sorted(groups.items()):
         text = (_FAULTS | _LIMITS)[kind].format(
             column=column,
+            cause=group[0].cause,
             where=_name_sites(group, names),
             section=f"[columns.{toml_key(column)}] in that site's site.toml",
             values="values = {...}",

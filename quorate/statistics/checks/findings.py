@@ -23,14 +23,16 @@ class Finding(NamedTuple):
     """Something that may be wrong with a column at a site.
 
     Args:
-        kind: One of `KINDS` or `ROW_FLAGS`, or "unchecked", "unmatched" or "coded".
+        kind: One of `KINDS` or `ROW_FLAGS`, or "unchecked", "unmatched", "coded", "reversed" or "left out".
         is_located: False if the sums show that sites differ, but not whether this is one of the few that deviate.
+        cause: The whole text of a finding of the screening, which concerns no single site.
     """
 
     kind: str
     column: str
     site: int
     is_located: bool = True
+    cause: str = ""
 
 
 def check_data(schema: Schema, min_cell: int, keeps_results: bool = False) -> Procedure[list[Finding]]:

@@ -41,6 +41,7 @@ class Findings(NamedTuple):
     Args:
         is_seen: Whether a site has found training rows among its test rows.
         is_complete: Whether all rows had a finite prediction.
+        reversed_sites: The sites whose rows the model ranks backwards.
     """
 
     pooled: Performance
@@ -48,6 +49,7 @@ class Findings(NamedTuple):
     warnings: tuple[WarningText, ...] = ()
     is_seen: bool = False
     is_complete: bool = True
+    reversed_sites: tuple[int, ...] = ()
 
 
 def _explain_withheld(
@@ -118,4 +120,6 @@ def publish(
     is_complete = bool(answers.total["incomplete"] < 0.5)
     note = _explain_withheld(pooled, total, limits)
     is_seen = any(map(metric_reports.has_seen_rows, answers.by_site.values()))
-    return Findings(_to_performance(pooled, has_events, note, **curves), by_site, warnings, is_seen, is_complete)
+    backwards = tuple(site for site, own in sorted(answers.by_site.items()) if metric_reports.is_reversed(own))
+    performance = _to_performance(pooled, has_events, note, **curves)
+    return Findings(performance, by_site, warnings, is_seen, is_complete, backwards)

@@ -7,7 +7,7 @@ from typing import Literal
 
 from scipy import special
 
-from quorate.core.warning_kinds import DataLimit, Expense, Unresolved
+from quorate.core.warning_kinds import DataLimit, Expense
 from quorate.statistics.evaluation.findings import Findings
 from quorate.statistics.evaluation.histogram import TOLERANCE
 from quorate.statistics.inputs.predictions import Outcome
@@ -68,9 +68,9 @@ _DESIGNS: dict[Design, str] = {
         f" {_OVERLAP}"
     ),
 }
-_SEEN = Unresolved(
-    "Test rows repeat training rows, so the metrics are optimistic, and can't show whether federating helps. Remove"
-    " the copies; or leave out the test data, and set `held_out = 0.2` in [program], or `test = 0.2` for a table."
+_SEEN = Expense(
+    "Test rows repeat training rows. The model gets no metrics, since these would flatter it. Remove the copies; or"
+    " leave out the test data, and set `held_out = 0.2` in [program], or `test = 0.2` for a table."
 )
 _UNFITTED = DataLimit("Rows without a finite prediction are left out of this evaluation.")
 _NOT_FINITE = Expense(
@@ -109,8 +109,8 @@ def _allow_for_overlap(performance: Performance, share: float) -> Performance:
     return performance.model_copy(update={"measures": measures})
 
 
-def _drop_measures(performance: Performance) -> Performance:
-    note = performance.note or "no metrics: some predictions are not finite"
+def _drop_measures(performance: Performance, reason: str) -> Performance:
+    note = performance.note or f"no metrics: {reason}"
     return Performance(rows=performance.rows, events=performance.events, note=note)
 
 
@@ -121,15 +121,19 @@ def summarize(
     pooled, by_site = found.pooled, found.by_site
     warnings = found.warnings
     is_refitted = design in ("cross_validation", "leave_one_site_out")
+    reason = ""  # for which the metrics would be too good
     if design == "held_out" and found.is_seen:
         design = "overlapping"
+        reason = "test rows repeat training rows"
         warnings = (_SEEN, *warnings)
     if not found.is_complete and is_refitted:  # a model can't be fitted without its few events
         warnings = (*warnings, _UNFITTED)
     elif not found.is_complete:
         warnings = (*warnings, _NOT_FINITE)
-        pooled = _drop_measures(pooled)
-        by_site = {site: _drop_measures(each) for site, each in by_site.items()}
+        reason = "some predictions are not finite"
+    if reason:
+        pooled = _drop_measures(pooled, reason)
+        by_site = {site: _drop_measures(each, reason) for site, each in by_site.items()}
     if is_refitted:
         pooled = _allow_for_overlap(pooled, 1.0)
     if design == "cross_validation" and pooled.rows:
@@ -137,7 +141,7 @@ def summarize(
     sentences = [_DESIGNS[design], _MEASURES[outcome]]
     if has_groups:
         sentences.append("All rows of a person count as one cluster.")
-    return Validation(
+    validation = Validation(
         design=design,
         folds=folds,
         threshold=threshold if outcome == "binary" else None,
@@ -146,3 +150,5 @@ def summarize(
         method=" ".join(sentences),
         warnings=warnings,
     )
+    validation._reversed_sites = found.reversed_sites
+    return validation

@@ -49,6 +49,7 @@ class Rows(NamedTuple):
         origin: The id (n,) of each row's person by the site's rules; None: `person`.
         entry: The times (n,) after which rows are at risk; None: from the start.
         is_seen: Whether they are test rows that repeat training rows.
+        is_checked: Whether the site says if the model ranks them backwards, as with swapped codes of the outcome.
     """
 
     target: Floats
@@ -59,6 +60,7 @@ class Rows(NamedTuple):
     origin: Integers | None = None
     entry: Floats | None = None
     is_seen: bool = False
+    is_checked: bool = False
 
     @property
     def people(self) -> int:
@@ -91,6 +93,11 @@ class Source:
     def _reads_test_rows(self) -> bool:
         """Whether the predictor declares that it predicts rows which were set aside before the fit."""
         return getattr(self.predictor, "_reads_test_rows", False)
+
+    @property
+    def _checks_outcome(self) -> bool:
+        """Whether the predictor declares that its evaluation is one of the checks of the data."""
+        return getattr(self.predictor, "_checks_outcome", False)
 
     def read(self, site: Site, arguments: Arrays) -> Rows:
         """Return a site's evaluated rows."""

@@ -68,6 +68,10 @@ class Scheme:
     def _reads_test_rows(self) -> bool:
         return self.kind == "held_out"
 
+    @property
+    def _checks_outcome(self) -> bool:
+        return self.kind == "apparent" and self.design.family == "logistic" and not self.design.settings.before_0_10
+
     def select_rows(self, site: Site) -> tuple[Records, Integers]:
         """Return the evaluated rows of a site, and the index (n,) of the model that predicts for each."""
         records = self.design.select_complete(site.test if self.kind == "held_out" else site.train)

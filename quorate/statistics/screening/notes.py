@@ -44,6 +44,16 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
         yield Expense(f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}. {hint}")
 
 
+def describe_dropped(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequence[str]]) -> dict[int, str]:
+    """Return the cause and the remedy for each predictor that was dropped, by its index."""
+    return {
+        index: f"`{schema.predictors[index].name}` would be left out, because {', and '.join(reasons)}. No result would"
+        f" be adjusted for it. {_suggest_keeping(schema.predictors[index], schema)}"
+        for index, reasons in sorted(causes.items())
+        if recoding.is_dropped(index)
+    }
+
+
 def list_lost_groups(schema: Schema, settings: StudySettings, recoding: Recoding | None) -> Iterator[WarningText]:
     """Yield a warning for each result that is missing because the column of its groups was dropped."""
     results = {"curves_by": "are no curves and no log-rank test", "describe_by": "is no table"}

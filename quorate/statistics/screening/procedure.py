@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -38,6 +38,7 @@ class Screening:
         recoding: The recoding that has passed; None if the study is not screened.
         warnings: Sentences on the predictors that were changed, and on results that are left out.
         has_old_sites: Whether the study's stored answers are of a site that had rules of version 0.6.
+        dropped: The cause and the remedy for each predictor that was dropped, by its index.
     """
 
     scope: Scope
@@ -45,6 +46,7 @@ class Screening:
     proof: tuple[float, ...] = ()
     warnings: tuple[WarningText, ...] = ()
     has_old_sites: bool = False
+    dropped: Mapping[int, str] = field(default_factory=dict)
 
     def run[T](self, procedure: Procedure[T]) -> Procedure[T]:
         """Run a procedure on the recoded rows."""
@@ -65,6 +67,12 @@ class Screening:
         if settings.medians and self.has_old_sites and self.tighten(settings).min_cell > 1:
             found.append(notes.GROUPED_MEDIANS)
         return found
+
+    def list_lost_predictors(self) -> dict[str, str]:
+        """Return the cause and the remedy for each dropped column that the model uses, by its name."""
+        matrix = None if self.scope.design is None else self.scope.design._matrix
+        used = [index for index in self.dropped if matrix is None or index in matrix.indices.values()]
+        return {self.scope.schema.predictors[index].name: self.dropped[index] for index in used}
 
     def describe_cohort(
         self, settings: StudySettings, test: str = "", has_repeats: bool = False
@@ -225,4 +233,5 @@ def _conclude(scope: Scope, remedies: Remedies, verdicts: _Verdicts) -> Screenin
     if matrix is not None and any(map(recoding.is_dropped, matrix.list_predictors(matrix.formula.offsets))):
         problem = f"the offset of `formula` would reveal a small count. {' '.join(warnings[:3])}"
         raise DataError(problem.removesuffix("."), "leave it out, or lower the limit that is named")
-    return Screening(scope, recoding, tuple(verdicts.proof), warnings)
+    dropped = notes.describe_dropped(scope.schema, recoding, remedies.causes)
+    return Screening(scope, recoding, tuple(verdicts.proof), warnings, dropped=dropped)

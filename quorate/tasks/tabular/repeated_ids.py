@@ -91,7 +91,8 @@ def find_cluster_problem(rows: Selection, roles: Roles) -> DataError | None:
     """Return a regression's error if a predictor varies mainly between clusters, such as clinics, that it ignores.
 
     The coefficient then rests on the number of clusters, and not on that of the rows (Moulton, Journal of Econometrics
-    32(3), 1986). Only the name tells a cluster from a finer form of a predictor, such as the age behind an age group.
+    32(3), 1986). A cluster must be told from a finer form of a predictor, such as the age behind an age group. So it
+    needs a telling name, or else adjacent rows with similar outcomes.
     """
     if not _is_checked(roles) or began_before_0_10() or roles._planned is not None or not roles.predictors:
         return None
@@ -100,7 +101,9 @@ def find_cluster_problem(rows: Selection, roles: Roles) -> DataError | None:
     predictors = [columns[name] for name in roles.predictors if columns.has(name)]
     taken = set(map(normalize_name, (roles.target, roles.owner, roles.time, roles.entry, *roles.predictors)))
     for name, column in columns.items():
-        if normalize_name(name) in taken or not _CLUSTER.fullmatch(_simplify(name)):
+        if normalize_name(name) in taken:
+            continue
+        if not (_CLUSTER.fullmatch(_simplify(name)) or _has_similar_blocks(column, columns[roles.target], owner)):
             continue
         # Sites may number their clusters alike, and a predictor may also vary between sites.
         ids = pl.DataFrame({"owner": owner, "id": column.values})
@@ -120,6 +123,18 @@ def find_cluster_problem(rows: Selection, roles: Roles) -> DataError | None:
                     " independent_rows = true there, or name the column of people as `group`",
                 )
     return None
+
+
+def _has_similar_blocks(column: Column, target: Column, owner: np.ndarray) -> bool:
+    """Return whether the rows with each value of a column are mostly adjacent, and have similar outcomes."""
+    if column.kind not in ("key", "number", "category") or column.values.has_nulls():
+        return False
+    ids = pl.DataFrame({"owner": owner, "id": column.values})
+    blocks = len(ids.to_struct().rle())
+    if blocks < _FEW_PEOPLE or 2 * blocks > len(ids) or blocks > 2 * ids.n_unique():
+        return False
+    found = _correlate_within(ids, target)
+    return found.p_value < _LEVEL and found.value < 1  # a table may be sorted by another form of its outcome
 
 
 def _is_checked(roles: Roles) -> bool:

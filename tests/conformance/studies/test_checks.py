@@ -93,7 +93,7 @@ def list_findings(way, folder, rows, tables):
 
 
 def test_every_kind_of_finding_has_a_case():
-    tested_apart = {"no outcome", "unmatched", "coded", "site level"}
+    tested_apart = {"no outcome", "unmatched", "coded", "site level", "reversed", "left out"}
     assert {kind for _, _, kind, _ in FAULTS} | tested_apart == {*_FAULTS, *_LIMITS}
 
 
@@ -130,6 +130,41 @@ def test_clean_studies_rarely_have_a_finding(tmp_path):
     warned = {seed: each for seed, each in found.items() if each}
     print(f"{len(warned)} of {count} clean studies have a finding: {warned}")
     assert len(warned) <= count // 20, warned
+
+
+def draw_weak_effects():
+    """Return rows whose twelve predictors tell the outcome together, while none has a clear effect at a site."""
+    random = np.random.default_rng(0)
+    rows = pd.DataFrame(random.normal(size=(750, 12)).round(2), columns=[f"x{each}" for each in range(12)])
+    rows["y"] = (random.logistic(size=750) < 0.3 * rows.sum(axis=1)) * 1
+    return rows.assign(site=np.minimum(rows.index // 200, 3))
+
+
+@pytest.mark.parametrize(
+    ("way", "site"), [(ways.simulate, "site-3"), pytest.param(ways.join, "c3", marks=pytest.mark.slow)]
+)
+def test_a_swapped_outcome_is_found_by_the_whole_model(way, site, tmp_path):
+    rows = draw_weak_effects()
+    formula = "y ~ " + " + ".join(rows.columns[:12])
+    swapped = rows.assign(y=rows.y.where(rows.site < 3, 1 - rows.y))
+    study = {"describe": False, "accept": [f"{name}: direction" for name in rows.columns[:12]]}
+    with pytest.raises(DataError, match=f"predicts `y` worse than chance at site `{site}`"):
+        way(tmp_path / "swapped", swapped, {"task": {"formula": formula}, "study": study})
+    study["accept"].append("y: reversed")
+    fitted = way(tmp_path / "accepted", swapped, {"task": {"formula": formula}, "study": study}).regression
+    expected = smf.logit(formula, swapped).fit(disp=False).params
+    assert [each.estimate for each in fitted.coefficients] == pytest.approx(list(expected), abs=1e-6)
+
+
+def test_a_predictor_with_a_small_count_is_left_out_only_if_that_is_accepted(tmp_path):
+    rows = make_rows(0, "logistic", [100] * 3)
+    rows["rare"] = np.where(rows.index % 100 == 0, "yes", "no")
+    task = {"formula": "y ~ age + rare"}
+    with pytest.raises(DataError, match=r'(?s)`rare` would be left out.*accept = \["rare: left out"\]'):
+        ways.simulate(tmp_path / "default", rows, {"task": task})
+    study = ways.simulate(tmp_path / "accepted", rows, {"task": task, "study": {"accept": ["rare: left out"]}})
+    estimates = [each.estimate for each in study.regression.coefficients if each.estimate is not None]
+    assert estimates == pytest.approx(list(smf.logit("y ~ age", rows).fit(disp=False).params))
 
 
 def write_weights(rows, units):

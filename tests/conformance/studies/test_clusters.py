@@ -43,6 +43,16 @@ def test_a_predictor_of_whole_clinics_needs_them_as_the_group(sites, text, tmp_p
     assert arm.std_error == pytest.approx(np.sqrt(11 / 12 * np.square(np.subtract(without, whole)).sum()))
 
 
+def test_adjacent_rows_with_similar_outcomes_are_a_cluster_under_any_name(tmp_path):
+    rows = draw_trial(3).rename(columns={"clinic": "batch"})
+    with pytest.raises(DataError, match='write group = "batch"'):
+        fit(tmp_path / "adjacent", rows)
+    unrelated = rows.assign(y=np.random.default_rng(1).normal(size=len(rows)))
+    fit(tmp_path / "unrelated", unrelated)
+    age = np.random.default_rng(2).integers(20, 80, len(rows))  # of which the predictor is a coarser form
+    fit(tmp_path / "finer", unrelated.assign(age=age, arm=(age > 50) * 1, y=unrelated.y + age / 10))
+
+
 def test_clinics_stop_nothing_if_predictors_vary_within_them_or_rows_are_declared_independent(tmp_path):
     rows = draw_trial(3)
     fit(tmp_path / "within", rows, "y ~ dose")

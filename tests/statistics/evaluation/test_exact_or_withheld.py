@@ -179,7 +179,7 @@ def test_a_sum_is_unmasked_only_if_all_sites_have_approved(approvals):
         (True, True, "external", "external"),
     ],
 )
-def test_seen_test_rows_at_one_site_give_a_warning_and_no_gains(monkeypatch, reads_test_rows, is_seen, asked, design):
+def test_seen_test_rows_at_one_site_give_no_metrics_and_no_gains(monkeypatch, reads_test_rows, is_seen, asked, design):
     if reads_test_rows:
         monkeypatch.setattr(_Given, "_reads_test_rows", True, raising=False)
     statistics, sites = build([draw_site(np.random.default_rng(0), "classes")] * 3, "classes", [True] * 3)
@@ -191,7 +191,7 @@ def test_seen_test_rows_at_one_site_give_a_warning_and_no_gains(monkeypatch, rea
     assert found.design == design
     assert found._is_of_test_rows == (asked == "held_out")
     assert bool(found.warnings) == (design == "overlapping")
-    assert bool(found.gains) == (design != "overlapping")
+    assert bool(found.pooled.measures) == bool(found.gains) == (design != "overlapping")
 
 
 @pytest.mark.parametrize(

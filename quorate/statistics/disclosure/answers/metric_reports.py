@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 _TRUE_ROWS = 0.5  # flags in the fraction of `min_people`
 _SEEN_ROWS = 0.25
 _KEEPS_RESULTS = 0.125
+_REVERSED = 0.0625
 _CONFUSION = ("true_positives", "false_negatives", "false_positives", "true_negatives")
 COUNTS = ("rows", "event_rows", "people", "events", "non_events", "correct", "wrong", *_CONFUSION)
 """The counts of a report. All but the first two count people."""
@@ -198,11 +199,20 @@ def encode_report(
         "counts": np.array([counts.get(name, 0.0) for name in COUNTS]),
         "incomplete": np.array(float(not rows.is_complete)),
     }
+    backwards = rows.is_checked and allows_measures(counts, site.disclosure) and _is_below_chance(measures.get("auc"))
     return summed, {
         "counts": np.array([report.counts.get(name, math.nan) for name in COUNTS]),
         "measures": np.stack([encode_estimate(report.measures.get(name)) for name in MEASURES]),
-        "limits": _encode_limits(site.disclosure, rows.is_seen),
+        "limits": _encode_limits(site.disclosure, rows.is_seen, backwards),
     }
+
+
+def _is_below_chance(auc: Estimate | None) -> bool:
+    """Return whether an AUC is below 0.5 by three standard errors, so that chance rarely stops a study."""
+    if auc is None or auc.upper is None:
+        return False
+    error = (auc.upper - auc.value) / 1.96
+    return auc.value + 3 * error < 0.5
 
 
 def needs_approval(limits: Disclosure) -> bool:
@@ -234,7 +244,12 @@ def has_seen_rows(own: Arrays) -> bool:
 
 def keeps_results(own: Arrays) -> bool:
     """Return whether an answer is of a site that sends no report of its own."""
-    return bool(own["limits"][1] % _SEEN_ROWS == _KEEPS_RESULTS)
+    return bool(own["limits"][1] % _SEEN_ROWS >= _KEEPS_RESULTS)
+
+
+def is_reversed(own: Arrays) -> bool:
+    """Return whether a site has found that the model ranks its rows backwards."""
+    return bool(own["limits"][1] % _KEEPS_RESULTS >= _REVERSED)
 
 
 def decode_report(own: Arrays) -> Report:
@@ -262,14 +277,14 @@ def decode_estimate(numbers: Floats) -> Estimate | None:
     return Estimate(value=value, lower=lower, upper=upper) if has_bounds else Estimate(value=value)
 
 
-def _encode_limits(limits: Disclosure, is_seen: bool = False) -> Floats:
+def _encode_limits(limits: Disclosure, is_seen: bool = False, backwards: bool = False) -> Floats:
     """Return the disclosure limits as the float64 array `[min_cell, min_people]`.
 
     A site with rules adds `1 / (1 + min_sites)` to `min_cell`. Stored answers have this shape, too.
     """
     fraction = 1 / (1 + max(limits.min_sites, 1)) if limits.has_rules else 0.0
     flags = _TRUE_ROWS * (limits.has_rules and not needs_approval(limits)) + _SEEN_ROWS * is_seen
-    flags += _KEEPS_RESULTS * limits.keeps_results
+    flags += _KEEPS_RESULTS * limits.keeps_results + _REVERSED * backwards
     return np.array([limits.min_cell + fraction, limits.min_people + flags], dtype=np.float64)
 
 

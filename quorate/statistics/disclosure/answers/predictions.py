@@ -52,7 +52,9 @@ class PredictionsView:
         if metric_reports.needs_approval(site.disclosure):
             return self.source.align(records[0].select(np.arange(0)), *(each[:0] for each in predictions))
         is_seen = self.source._reads_test_rows and site._has_seen_test_rows()
-        return [each._replace(is_seen=is_seen) for each in self.source.align(records[0], *predictions)]
+        is_checked = self.source._checks_outcome and site._read_facts is not None and site._read_facts().is_compared
+        aligned = self.source.align(records[0], *predictions)
+        return [each._replace(is_seen=is_seen, is_checked=is_checked) for each in aligned]
 
 
 @dataclass(frozen=True)
