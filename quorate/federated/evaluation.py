@@ -252,7 +252,9 @@ class ClientEvaluator:
         batches = (batch for part in parts for batch in data.take_for_evaluation(part))
         training.gradient.adopt(parameters)
         pieces = outputs_on(training.gradient.objective, ((x, y.cpu()) for x, y in batches), training.device)
-        values, problems = measure_pieces({name: self._measure}, pieces, data)
+        values, problems = measure_pieces(
+            {name: self._measure}, pieces, data, exact=not training.task.rules.before_0_10
+        )
         if problems:
             raise TaskError(f"the evaluation on a client's test data failed: {problems[name]}")
         targets = (y for part in parts for _, y in data.take_for_evaluation(part))

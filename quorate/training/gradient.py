@@ -195,8 +195,8 @@ class Gradient:
 
     waits_for_device = True
     """Whether a call returns only after the device has computed; it does, since it reads the loss."""
-    allows_late_buffers = False
-    """Whether training goes on after a buffer has begun to change, as in runs that began before version 0.10."""
+    is_lenient = False
+    """Whether training goes on after a late change of a buffer or of the labels' number, as before version 0.10."""
 
     def __init__(
         self,
@@ -513,7 +513,7 @@ class Gradient:
         name = self._constant_buffers.find_changed(before)
         if name is None:
             return
-        if not self.allows_late_buffers:
+        if not self.is_lenient:
             raise _irregular_buffer_error(name)
         self._constant_buffers = FrozenSamples({})
         text = (
@@ -544,6 +544,14 @@ class Gradient:
                 whole = combine_counts([self.count(parameters, batch, keep=True)], [len(batch.indices)])
                 total, gradients, _ = self._accumulate(parameters, batch, whole)
         if not self._is_isolated:
+            # Only all workers together could count the labels of this step.
+            if whole.assumed and not is_neutral and not self.is_lenient:
+                raise TaskError(
+                    "a sample has another number of labels than those that were read before the run, so its step would"
+                    " not have one machine's gradient",
+                    "to have the labels counted in every step, give the loss a function from the targets to their"
+                    " number, as in `loss.normalizer = lambda y: (y != -100).sum()`",
+                )
             self.loss_weights.warn(whole)
         return total, gradients
 

@@ -123,7 +123,7 @@ class Training:
         self._initial = self.layout.flatten(objective)
         factor = self._buffer_factor if task.buffers.name == "first" else _BUFFER_FACTORS.get(task.buffers.name)
         self.gradient = Gradient(objective, self.layout, self.train, task.training, factor)
-        self.gradient.allows_late_buffers = task.rules.before_0_10
+        self.gradient.is_lenient = task.rules.before_0_10
         self._of_task = self.gradient  # which a simulation of times replaces
         if task.trains_itself:  # and sets the model's mode
             from quorate.training.own_code import OwnCodeRunner
@@ -454,7 +454,8 @@ class Training:
         try:
             batches = data.batches(samples_at_once(objective, data, self.device))
             measure = {name: self.task.loss if name == LOSS else self.task.metrics[name]}
-            values, problems = measure_pieces(measure, outputs_on(objective, batches, self.device), data)
+            pieces = outputs_on(objective, batches, self.device)
+            values, problems = measure_pieces(measure, pieces, data, exact=not self.task.rules.before_0_10)
         except _ForwardFailed as error:
             cause = error.__cause__
             assert isinstance(cause, Exception)

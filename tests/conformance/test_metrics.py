@@ -174,7 +174,7 @@ def test_accuracy_and_its_baseline_equal_those_of_scikit_learn(name, monkeypatch
     assert tested.Tested.from_test_data(made).guess["accuracy"] == pytest.approx(baseline, abs=1e-12)
     monkeypatch.setattr(evaluation, "_OF_ALL", 0)
     pieces = evaluation.outputs_on(made.gradient.objective, made.task.test.batches(25))
-    found = measure_pieces({"accuracy": made.task.metrics["accuracy"]}, pieces, made.task.test)[0]
+    found = measure_pieces({"accuracy": made.task.metrics["accuracy"]}, pieces, made.task.test, exact=True)[0]
     assert found["accuracy"] == pytest.approx(expected, abs=1e-12)
 
 

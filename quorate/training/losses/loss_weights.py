@@ -192,8 +192,8 @@ class LossWeights:
     def assumed(self) -> Normalizers | None:
         """The normalisers assumed for every batch of data that is not in memory.
 
-        The value is None for data in memory, or if the sampled examples don't all agree. If a rare sample has
-        another number of labels, each label still has the weight of any other, so the objective is the same.
+        The value is None for data in memory, or if the sampled examples don't all agree. The gradient of a step
+        checks the assumption.
         """
         terms = self.terms
         if self._data.in_memory or not terms or not self._read or any(e.varies or e.count is None for e in terms):

@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError
 from quorate.core.model_draws import seed_evaluation
 from quorate.core.normalizer import IGNORED, compute_normalizer, is_sum, unwrap_loss
-from quorate.core.warning_kinds import Unresolved, issue_warning
+from quorate.core.warning_kinds import DataLimit, issue_warning
 from quorate.tasks import Data, accuracy, accuracy_of_probabilities, count_correct, own_loss
 from quorate.training.gradient import describe_exception
 from quorate.training.losses.loss_calls import LossCalls
@@ -40,9 +40,8 @@ _UNKNOWN_DENOMINATOR = (
     " function is a mean, declare"
     " its denominator: `loss.normalizer = len`, or `loss.normalizer = lambda y: (y != PAD).sum()`"
 )
-_NOT_EXACT = Unresolved(
-    "the test loss is a mean over batches, which may differ from the loss of the whole set; if a loss function is a"
-    " mean, declare its denominator: `loss.normalizer = lambda y: (y != PAD).sum()`"
+_NOT_EXACT = DataLimit(  # of a loss that the model computes, or in a run of version 0.9
+    "the test loss is a mean over batches, as in transformers' Trainer, since the test data don't fit into one"
 )
 
 
@@ -66,7 +65,7 @@ def measure_whole(measures: Mapping[str, Measure], output: Any, y: Tensor) -> Me
 
 
 def measure_pieces(
-    measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, Tensor]], data: Data, *, exact: bool = False
+    measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, Tensor]], data: Data, *, exact: bool
 ) -> Measured:
     """Compute the loss and the metrics over all chunks of a model's outputs together.
 

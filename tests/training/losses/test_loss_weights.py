@@ -95,14 +95,18 @@ def test_a_batch_without_labels_has_the_gradient_0(name):
     assert not gradient.any()
 
 
-def test_a_label_that_was_not_among_the_tried_samples_has_the_weight_of_any_other(monkeypatch):
+def test_a_label_that_was_not_among_the_tried_samples_is_counted_or_stops_the_run(monkeypatch):
     made = training(losses.task("ignored", lazy=True))
     monkeypatch.setattr(loss_weights.LossWeights, "_read", [((), torch.tensor([1]))])
     assert made.loss_weights.assumed is not None
     require_equal_in_parts(made)
     x, y = made.train.take(torch.arange(8), made.rand)
     assert 0 < int((y == -100).sum()) < 8
-    loss, _ = made.gradient(made.initial(), batch_of(range(8))._replace(normalizers=made.loss_weights.assumed))
+    part = batch_of(range(8))._replace(normalizers=made.loss_weights.assumed)  # as one of several workers has it
+    with pytest.raises(TaskError, match="another number of labels"):
+        made.gradient(made.initial(), part)
+    made.gradient.is_lenient = True
+    loss, _ = made.gradient(made.initial(), part)
     summed = nn.functional.cross_entropy(made.gradient.objective.model(x), y, reduction="sum")
     assert loss == pytest.approx(summed.item() / 8)
 
