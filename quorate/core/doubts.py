@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import StrEnum
 
-from quorate.core.errors import DataError, RecipeError
+from quorate.core.accept import read_accepted
+from quorate.core.errors import DataError
 
 
 class Doubt(StrEnum):
@@ -43,10 +44,7 @@ _accepted = ContextVar("accepted", default=frozenset[Doubt]())
 
 def parse_doubts(names: Iterable[str]) -> frozenset[Doubt]:
     """Return the doubts of some names, or of a single one; raise `RecipeError` for an unknown name."""
-    listed = [names] if isinstance(names, str) else list(names)
-    if unknown := [each for each in listed if each not in Doubt]:
-        raise RecipeError(f"`accept` has no value {unknown[0]!r}", f"choose from {json.dumps(list(Doubt))}")
-    return frozenset(map(Doubt, listed))
+    return frozenset(map(Doubt, read_accepted(names, list(Doubt))))
 
 
 @contextmanager

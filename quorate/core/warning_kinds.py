@@ -36,13 +36,7 @@ class DataLimit(Problem):
     __slots__ = ()
 
 
-class Unresolved(Problem):
-    """The result may be wrong, and Quorate neither corrects that nor stops. Each use is a known fault; add none."""
-
-    __slots__ = ()
-
-
-type WarningText = SpeedLimit | Expense | DataLimit | Unresolved
+type WarningText = SpeedLimit | Expense | DataLimit
 
 
 def issue_warning(text: WarningText, stacklevel: int = 1) -> None:

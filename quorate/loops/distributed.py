@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from quorate.core.accept import read_accepted
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
 from quorate.core.log import print_event
@@ -28,7 +29,7 @@ from quorate.exchange.codecs import Codec
 from quorate.exchange.collectives import Collective
 from quorate.exchange.sparse_collectives import SparseCollective
 from quorate.loops.division_settings import NAMES, DivisionSettings, read_division
-from quorate.loops.findings import Finding, Findings
+from quorate.loops.findings import FINDINGS, Finding
 from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.loops.group.machine_mesh import list_machines
 from quorate.loops.group.split_batches import ACTIVE
@@ -88,8 +89,8 @@ def _require_with[**P, C](function: Callable[P, C]) -> Callable[P, C]:
 
 def _read_settings(program: Any, codec: Any, federation: object, settings: Mapping[str, Any]) -> Any:
     """Return the settings of a loop in a process group or in a federation, or raise if one is wrong."""
+    read_accepted(settings.get("accept", ()), FINDINGS)
     # A framework passes these two arguments on among the settings.
-    Findings(settings.get("accept", ()))
     settings = {name: each for name, each in settings.items() if name not in ("summary", "accept")}
     if federation is None:
         for name in settings if isinstance(program, str) and ":" not in program else ():  # a user's own takes any
@@ -326,7 +327,7 @@ def distributed(
         settings.setdefault("steps", getattr(audited, "steps", None))
     if settings.get("privacy", ...) is None:
         del settings["privacy"]
-    chosen = _read_settings(program, codec, federation, settings)
+    chosen = _read_settings(program, codec, federation, settings | {"accept": accept})
     if device not in (None, "cpu", "cuda", "auto"):
         raise QuorateError(
             f'`device` must be "cpu" or "cuda", got {device!r}', "leave it out to use the model's device"
@@ -337,7 +338,6 @@ def distributed(
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
     facts = ScriptFacts(accumulation, reuse_outputs, data, epochs)
     facts.require_valid()
-    Findings(accept)  # which refuses unknown names, also in a single process
     summary_path = find_summary_path(summary)
     objects = ScriptObjects(scheduler, sampler, scaler, accelerator)
     rehearsal = find_recording(chosen)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Literal, get_args
 
-from quorate.core.errors import QuorateError, RecipeError, suggestion
+from quorate.core.accept import read_accepted
+from quorate.core.errors import QuorateError
 
 Finding = Literal[
     "same batches",
+    "different data",
     "different frozen weights",
     "different rates",
     "different settings",
@@ -27,7 +28,7 @@ Finding = Literal[
     "untested optimizer",
     "untracked buffer",
 ]
-_KNOWN: tuple[Finding, ...] = get_args(Finding)
+FINDINGS: tuple[Finding, ...] = get_args(Finding)
 
 
 class Findings:
@@ -41,14 +42,9 @@ class Findings:
     """
 
     def __init__(self, accept: object = ()) -> None:
-        if isinstance(accept, str) or not isinstance(accept, Collection):
-            example = accept if accept in _KNOWN else _KNOWN[0]
-            raise RecipeError(f"`accept` must be a list of names, got {accept!r}", f'accept=["{example}"]')
-        for name in accept:
-            if name not in _KNOWN:
-                raise RecipeError(f"`accept` has the unknown finding {name!r}", suggestion(str(name), _KNOWN))
-        self._accepted = frozenset(accept)
+        self._accepted = read_accepted(accept, FINDINGS)
         self._deferred: tuple[Finding, str, str] | None = None
+        self._has_done_harm = False
 
     def is_accepted(self, name: Finding) -> bool:
         """Return whether the script has accepted a finding."""
@@ -59,16 +55,18 @@ class Findings:
         if not self.is_accepted(name):
             raise QuorateError(problem, f'{remedy}; if you mean it, pass accept=["{name}"]')
 
-    def defer(self, name: Finding, problem: str, remedy: str) -> None:
-        """Do the same at the next step. If none follows, an error would only throw away a finished training."""
-        if not self.is_accepted(name):
+    def defer(self, name: Finding, problem: str, remedy: str, *, has_done_harm: bool = False) -> None:
+        """Do the same at the next step, where no exchange is half done.
+
+        Args:
+            has_done_harm: Whether the model or a printed number is wrong already. If no step follows, only such a
+                finding raises an error, since that throws away a finished training.
+        """
+        if not self.is_accepted(name) and not self._has_done_harm:
             self._deferred = (name, problem, remedy)
+            self._has_done_harm = has_done_harm
 
-    def raise_deferred(self) -> None:
+    def raise_deferred(self, *, has_ended: bool = False) -> None:
         """Raise the error of `defer`, if there is one."""
-        if self._deferred is not None:
+        if self._deferred is not None and (self._has_done_harm or not has_ended):
             self.require_accepted(*self._deferred)
-
-    def describe_deferred(self) -> str:
-        """Return the problem and the remedy of `defer`, or ""."""
-        return "" if self._deferred is None else "; ".join(self._deferred[1:])

@@ -165,5 +165,8 @@ class Script(Protocol):
     def average_optimizer(self, node: Node) -> Awaitable[None]:
         """Give all workers the same state of the optimizer."""
 
+    def refuse_different_data(self, problem: str, remedy: str) -> None:
+        """Stop the script at its next step, unless it has accepted local steps on different data."""
+
     def report(self, text: str) -> None:
         """Print a note on the program's strategy."""

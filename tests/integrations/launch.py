@@ -26,14 +26,13 @@ import torch
 import torch.distributed as dist
 
 from quorate.core.errors import QuorateWarning
+from quorate.loops.findings import Findings
 from tests import copies
 from tests.tiers import find_tier
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "frameworks"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "RAY_USAGE_STATS_ENABLED": "0"}
-OWN_MODEL = "the script(?:'s last| saves| validates)"
-"""The warnings about uses of a worker's own model, which many cases inspect on purpose."""
 _LAUNCHES = {
     "quick": pytest.param(["quick"], marks=pytest.mark.engine_run, id="quick"),
     "rest": pytest.param(["rest"], id="rest"),
@@ -103,6 +102,12 @@ def require_cases_pass(
             failures += [f"case_{name}:", *(outcomes or [(folder / "output.txt").read_text()[-1000:]])]
     if failures:
         pytest.fail("\n".join(failures), pytrace=False)
+
+
+def accept_own_models() -> None:
+    """Let all scripts of this process use a worker's own model, which many cases inspect on purpose."""
+    is_accepted = Findings.is_accepted
+    Findings.is_accepted = lambda own, name: name == "own model" or is_accepted(own, name)
 
 
 def run_cases(namespace: dict[str, Any], ignored: str | None = None) -> None:

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from tests.integrations.launch import OWN_MODEL
+from tests.integrations.launch import accept_own_models
 
 CASES = []
 
@@ -485,7 +485,7 @@ def a_loop_works_after_an_error_that_only_one_process_had_at_the_end():
 def main():
     torch.set_num_threads(1)
     warnings.simplefilter("error", QuorateWarning)
-    warnings.filterwarnings("ignore", OWN_MODEL)
+    accept_own_models()
     dist.init_process_group("gloo")
     for function in CASES:
         if function.__name__ in sys.argv[1:] or not sys.argv[1:]:

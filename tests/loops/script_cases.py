@@ -83,11 +83,8 @@ def case_all_follow_the_rates_of_rank_zero(folder):
     ways = [{}, {"program": "local_sgd", "period": 4}, streaming, streaming | {"scatter": True}]
     for settings in [*ways, {"program": "diloco", "period": 4, "overlap": 2}]:
         model, optimizer = habits.create()
-        host = habits.Host(partial(quorate.distributed, **settings))
-        with (
-            expect_on_rank_zero("rank 1 has the learning rate 0.002, but rank 0 has 0.02"),
-            host.distribute(model, optimizer),
-        ):
+        host = habits.Host(partial(quorate.distributed, accept=["different rates"], **settings))
+        with expect_on_rank_zero(), host.distribute(model, optimizer):
             for step in range(40):
                 if step == (25, 5)[rank]:
                     optimizer.param_groups[1]["lr"] /= (4, 10)[rank]
@@ -98,7 +95,23 @@ def case_all_follow_the_rates_of_rank_zero(folder):
             assert host.rates[step, 0] == [0.05, 0.02 if step < 25 else 0.005], (settings, step)
 
 
-def case_a_script_is_told_once_that_it_uses_its_own_model(folder):
+def case_different_rates_stop_all_ranks(folder):
+    rank = join()
+
+    def train(**settings):
+        model, optimizer = habits.create()
+        with quorate.distributed(model, optimizer, **settings):
+            for step in range(40):
+                if rank and step == 5:
+                    optimizer.param_groups[1]["lr"] /= 10
+                habits.Host().train(model, habits.TRAIN[rank], optimizer)
+
+    for settings in [{}, {"program": "local_sgd", "period": 4}]:
+        with pytest.raises(QuorateError, match=r"rank 1 has the learning rate 0.002, but rank 0 has 0.02"):
+            train(**settings)
+
+
+def case_a_script_that_uses_its_own_model_is_stopped_or_told_what_it_lacks(folder):
     rank = join()
 
     def train(use, steps=(5, 6), **settings):
@@ -119,13 +132,13 @@ def case_a_script_is_told_once_that_it_uses_its_own_model(folder):
         train(save_both, (5, 9))
     with expect_on_rank_zero("last save came before the last average"):
         train(save_both, (5, 10))
-    with expect_on_rank_zero("the script validates this worker's own model"):
+    with pytest.raises(QuorateError, match="the script validates this worker's own model"):
         train(lambda model, _: habits.Host().validate(model))
-    with expect_on_rank_zero("the script saves this worker's own model"):
+    with pytest.raises(QuorateError, match="the script saves this worker's own model"):
         train(lambda model, _: habits.save(model))
-    with expect_on_rank_zero("the script saves this worker's own model"):
+    with expect_on_rank_zero("only some processes have saved checkpoints"):
         train(lambda *both: rank or save_both(*both))
-    with expect_on_rank_zero("the script validates and saves this worker's own model"):
+    with pytest.raises(QuorateError, match="the script validates and saves this worker's own model"):
         train(lambda model, _: habits.save(model.eval()))
     with expect_on_rank_zero("last save came before the last average, so it lacks the final model"):
         train(lambda model, _: model.state_dict(), (10,))

@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from tests.integrations.launch import OWN_MODEL
+from tests.integrations.launch import accept_own_models
 from tests.loops.guest_program import assert_same, average, compute_loss, create, save, train, warns
 
 DILOCO = {"name": "diloco", "period": 3}
@@ -380,7 +380,7 @@ def case_a_compiled_function_may_hold_backward_and_clipping():
 def main():
     torch.set_num_threads(1)
     warnings.simplefilter("error", QuorateWarning)
-    warnings.filterwarnings("ignore", OWN_MODEL)
+    accept_own_models()
     dist.init_process_group("gloo")
     create()  # imports much of torch
     gc.freeze()  # each loop searches all other objects for DDP wrappers

@@ -21,7 +21,7 @@ import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.exchange.encoding import cpu_kernels
 from quorate.programs.auto_choice import choice
-from tests.integrations.launch import OWN_MODEL, flatten, run_cases
+from tests.integrations.launch import accept_own_models, flatten, run_cases
 from tests.loops.federation import machines, scripts
 from tests.loops.guest_program import OUTER, assert_same, average, create, save, train, train_diloco_by_hand
 from tests.programs.plain_streaming import keep_largest_signs, round_to_4_bits, train_plainly, train_with_owners
@@ -602,4 +602,5 @@ def case_parameters_that_share_memory_are_refused(folder):
 
 
 if __name__ == "__main__":
-    run_cases(globals(), OWN_MODEL)
+    accept_own_models()
+    run_cases(globals())

@@ -18,7 +18,11 @@ def test_a_finding_stops_unless_it_is_accepted():
 
 @pytest.mark.parametrize(
     ("accept", "message"),
-    [(["same batch"], "unknown finding 'same batch'(?s:.*)same batches"), ("same batches", "a list"), (True, "a list")],
+    [
+        (["same batch"], "unknown finding 'same batch'(?s:.*)same batches"),
+        ("same batch", "unknown finding"),
+        (True, "a list"),
+    ],
 )
 def test_wrong_names_are_refused_also_in_a_single_process_and_for_a_framework(accept, message):
     model = torch.nn.Linear(1, 1)

@@ -152,7 +152,7 @@ class GroupModel:
             loop.copy_from_model(statistics=True)
             self._loads.protect_writes(loop)
         if not is_last:
-            self._script.uses.report(may_resume=self._traits.resumable_in_loop)
+            self._script.uses.require_common(may_resume=self._traits.resumable_in_loop)
 
     def average_statistics(self) -> None:
         """Average the running statistics, which micro-batches after the last step have changed on each worker."""

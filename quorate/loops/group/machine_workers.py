@@ -18,6 +18,7 @@ from quorate.exchange.codecs import State
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange, Weights
+from quorate.loops.findings import Findings
 from quorate.loops.group.coded_exchange import CodedExchange
 from quorate.loops.group.gradient_exchange import GradientExchange
 from quorate.loops.group.program_adapter import LoopTraining
@@ -64,8 +65,8 @@ class MachineTraining:
 class MachineRates(SharedRates):
     """Learning rates whose comparison travels with the messages of machines."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, node: MachineNode) -> None:
-        super().__init__(optimizer)
+    def __init__(self, optimizer: torch.optim.Optimizer, findings: Findings, node: MachineNode) -> None:
+        super().__init__(optimizer, findings)
         self._node = node
 
     def queue(self, device: torch.device, flag: bool) -> Tensor:

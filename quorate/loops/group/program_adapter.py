@@ -19,6 +19,7 @@ from quorate.core.stopwatch import Stopwatch
 from quorate.core.trees import Tree, map_tree
 from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
+from quorate.loops.findings import Findings
 from quorate.loops.group.collectives import ScriptCollectives
 from quorate.loops.group.equal_optimizers import EqualOptimizers
 from quorate.loops.node.replicas import Replicas
@@ -189,7 +190,9 @@ class LoopTraining:
     old_rules: ClassVar[bool] = False
     any_data: ClassVar[bool] = False
 
-    def __init__(self, optimizer: torch.optim.Optimizer, weights: Sequence[float] | None, rand: Rand) -> None:
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, weights: Sequence[float] | None, rand: Rand, findings: Findings
+    ) -> None:
         """Create the stand-in for `Training` that a program gets when the user's loop has the data."""
         self.weights, self.rand, self._optimizer = weights, rand, optimizer
         self.update_of_loop = _UpdateOfLoop()
@@ -197,7 +200,8 @@ class LoopTraining:
         """Takes the exchange, its state and the step's context before the gradient that they will exchange."""
         self.average: Average | None = None
         """The program's own way to give all workers the same parameters before its next gradient, if it has one."""
-        self.rates = SharedRates(optimizer)
+        self._findings = findings
+        self.rates = SharedRates(optimizer, findings)
         """The workers' learning rates, which a program may compare within its own messages."""
         self.factors = Factors()
         self.undoes_merges = False
@@ -290,6 +294,10 @@ class LoopTraining:
         """Give all workers the same state of their optimizers, so that equal gradients mean equal steps."""
         processes = node.process if self.nodes.processes else node  # type: ignore[attr-defined]
         self.optimizers.equalize(Replicas(processes, self._initial.device))
+
+    def refuse_different_data(self, problem: str, remedy: str) -> None:
+        """Stop the script at its next step, unless it has accepted local steps on different data."""
+        self._findings.defer("different data", problem, remedy, has_done_harm=True)
 
     def report(self, text: str) -> None:
         """Print the program's note on its chosen training strategy to standard error."""

@@ -195,7 +195,7 @@ class GroupTransport:
         trainings: list[LoopTraining] = []
         for number, statistics in enumerate(assign_statistics(script.model, script.optimizers)):
             optimizer = script.optimizers[number]
-            training = LoopTraining(optimizer, weights, Rand(self._seed + number))
+            training = LoopTraining(optimizer, weights, Rand(self._seed + number), script.findings)
             trainings.append(training)
             training.all_of_loop = trainings
             training.is_reporting = model.everyone.node.rank == 0
@@ -211,7 +211,7 @@ class GroupTransport:
             training.data.can_share_gradients = self._traits.chooses_strategy and not training.nodes.has_nodes
             training.data.shares_gradients = training.data.can_share_gradients and self.party.own is not None
             if machine is not None:
-                training.rates = MachineRates(optimizer, machine)
+                training.rates = MachineRates(optimizer, script.findings, machine)
                 training.nodes.processes = tuple(map(len, machine.machines))
             arguments = (statistics, program, exchange, training, model.everyone, model.replicas, machine)
             self.loops.append(OptimizerLoop(script, number, gradients, *arguments))
@@ -383,7 +383,7 @@ class GroupTransport:
         loop = self.loops[number]
         self.passes.attendance.note_step(number)
         self._script.require_possible_step()
-        self._script.uses.report(may_resume=self._traits.resumable_in_loop)
+        self._script.uses.require_common(may_resume=self._traits.resumable_in_loop)
         self.common.has_shown_mean = False
         self.buffers.catch_up()
         if not self._uneven.is_joining and not loop.training.laggards.followers:

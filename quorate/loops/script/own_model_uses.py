@@ -1,4 +1,4 @@
-"""Tells a script once that it validates or saves one worker's model, and not the workers' common one.
+"""Stops a script that validates or saves one worker's model, and not the workers' common one.
 
 Loading the common model unasked could overwrite weights that the script has swapped in, such as a moving average. So
 that happens only with `split_work`, where the weights are known to be those of the last step.
@@ -15,11 +15,13 @@ import torch
 from torch import nn
 
 from quorate.core.log import print_event
-from quorate.core.warning_kinds import Unresolved, WarningText
+from quorate.core.warning_kinds import Expense, WarningText
+from quorate.loops.findings import Findings
 from quorate.loops.script.hooks import LoadHook, replace_module_method
 from quorate.loops.script.module_calls import NextCall
 
 SAVES, VALIDATES = "saves", "validates"
+_REGULAR = 3  # steps in a row; a use in each of them is a part of the training, as for a moving average
 
 
 def _list_networks(model: nn.Module) -> list[nn.Module]:
@@ -34,11 +36,20 @@ class OwnModelUses:
 
     Args:
         has_own_model: Returns whether the model differs from the common one now.
+        count_steps: Returns the steps that this worker has made.
         warn: Shows a warning.
     """
 
-    def __init__(self, has_own_model: Callable[[], bool], warn: Callable[[WarningText], None]) -> None:
+    def __init__(
+        self,
+        has_own_model: Callable[[], bool],
+        count_steps: Callable[[], int],
+        findings: Findings,
+        warn: Callable[[WarningText], None],
+    ) -> None:
         self._has_own_model = has_own_model
+        self._count_steps = count_steps
+        self._findings = findings
         self._warn = warn
         self.before_use: Callable[[str], bool | None] = lambda kind: False
         """Called before each use; it may load the common model. It returns True for a use that comes in every step."""
@@ -49,7 +60,8 @@ class OwnModelUses:
         self._call = NextCall(self._note_validated_weights)
         self._validated: object = None
         self._networks: list[nn.Module] = []
-        self._has_warned = False
+        self._in_a_row: dict[str, range] = {}  # the last steps that were each followed by a kind of use
+        self._doubted: set[str] = set()  # uses of the worker's own model that may yet turn out to be regular
         self._has_checkpoints = False  # of its own model with its optimizer, which resume exactly if all save them
         self._shows_old_model = False
         self.has_any_use = False
@@ -84,6 +96,7 @@ class OwnModelUses:
         self.on_mode(module.training)
         if not module.training:
             self.before_use(VALIDATES)
+            self._count_use(VALIDATES)
             self.has_any_use = True
             if self._shows_old_model:
                 self._old.add(VALIDATES)
@@ -97,6 +110,12 @@ class OwnModelUses:
             self._evaluating.remove(module)
         return result
 
+    def _count_use(self, kind: str) -> None:
+        now = self._count_steps()
+        before = self._in_a_row.get(kind, range(0))
+        is_continued = now in before or now - 1 in before
+        self._in_a_row[kind] = range(before.start if is_continued else now, now + 1)
+
     def _note_validated_weights(self) -> None:
         self._validated = self.measure_weights()
 
@@ -109,6 +128,7 @@ class OwnModelUses:
         self._validated = None
 
     def _note_save(self, *_: Any) -> None:
+        self._count_use(SAVES)
         if self.before_use(SAVES):  # as for a moving average
             return
         self.has_any_use = True
@@ -140,30 +160,26 @@ class OwnModelUses:
         finally:
             self._shows_old_model = before
 
-    def _report(self, uses: Collection[str]) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            text = (
-                f"the script {' and '.join(sorted(uses, reverse=True))} this worker's own model, which differs from the"
-                " workers' common one; do that within `with loop.common():`, or after the loop has ended"
-            )
-            if SAVES in uses:  # a hook can't see what becomes of a `state_dict`
-                text += (
-                    ". Each `state_dict()` or copy of the model counts as a save, such as that of a best model. If only"
-                    " a moving average reads it, nothing needs to change"
-                )
-            self._warn(Unresolved(text))
-
-    def report(self, may_resume: bool) -> None:
-        """Report the uses since the last step, except for a file that `may_resume` exactly with those of the others."""
+    def require_common(self, may_resume: bool) -> None:
+        """Refuse the uses since the last step, except for a file that `may_resume` exactly with those of the others."""
         self.forget_swapped_weights()
         uses = self._own
         if SAVES in uses and may_resume and self._has_saved_optimizer:
             self._has_checkpoints = True
             uses.remove(SAVES)
         self._forget_step()
-        if uses:
-            self._report(uses)
+        self._doubted = {each for each in self._doubted | uses if len(self._in_a_row[each]) < _REGULAR}
+        if ended := {each for each in self._doubted if self._count_steps() not in self._in_a_row[each]}:
+            self._doubted -= ended
+            self._refuse(ended)
+
+    def _refuse(self, uses: Collection[str]) -> None:
+        verbs = " and ".join(sorted(uses, reverse=True))
+        problem = f"the script {verbs} this worker's own model, which differs from the workers' common one"
+        if SAVES in uses:  # a hook can't see what becomes of a `state_dict`
+            problem += ". Each `state_dict()` or copy of the model counts as a save, such as that of a best model"
+        remedy = "do that within `with loop.common():`, or after the loop has ended"
+        self._findings.require_accepted("own model", problem, remedy)
 
     def report_interruption(self) -> None:
         """Say what a script has that catches Ctrl-C, and then saves."""
@@ -176,20 +192,27 @@ class OwnModelUses:
         return self._has_checkpoints or (SAVES in self._own and self._has_saved_optimizer)
 
     def finish(self, all_save: bool, steps: int | None) -> None:
-        """Report a use that the script takes for its last, before the last average.
+        """Say which steps a use lacks that came before the last average. An error would lose the finished training.
 
         Args:
             all_save: Whether `saves_checkpoints` holds on all processes.
             steps: The length of the loop, if it is known.
         """
+        if self._findings.is_accepted("own model"):
+            return
         uses = self._old | self._own
         if uses or self._evaluating:
             argument = "as `steps`" if steps is None else f"as `steps={steps}`"
             self._warn(
-                Unresolved(
+                Expense(
                     f"the script's last {'save' if SAVES in uses else 'validation'} came before the last average, so it"
                     f" lacks the final model; repeat it after the loop has ended, or give its length {argument}"
                 )
             )
         elif self._has_checkpoints and not all_save:
-            self._report([SAVES])
+            self._warn(
+                Expense(
+                    "only some processes have saved checkpoints, each with its own model, so a resumed run lacks the"
+                    " others' steps since their last average; save within `with loop.common():`, or on all processes"
+                )
+            )

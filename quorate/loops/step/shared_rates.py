@@ -15,8 +15,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.host_copies import copy_to_host, mark_copies
-from quorate.core.warning_kinds import Unresolved
-from quorate.loops.script_warnings import warn_in_script
+from quorate.loops.findings import Findings
 
 _ROUNDING = 1e-6  # processors may round a cosine differently
 _NEAR = 0.1  # the relative difference of two rates of a smooth schedule that are a few steps apart
@@ -118,16 +117,16 @@ def describe_difference(own: Sequence[float], common: Sequence[float]) -> tuple[
 class SharedRates:
     """The learning rates of one optimizer in a process group, where those of the first rank that trains count."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, findings: Findings) -> None:
         self._optimizer = optimizer
+        self._findings = findings
         self._own: Sequence[float] = ()
         self._common: Sequence[float] = ()
         self._age = 0  # the steps since the last comparison
-        self._has_warned = False
         self.have_differed = False
         self._apart = 0  # comparisons in a row
         self.patience = 0
-        """The comparisons in a row for which the rates may be far apart without a warning."""
+        """The comparisons in a row for which the rates may be far apart without an error."""
         self.is_absent = False
         """Whether this process passes the others' steps, so that its script has set no rates for them."""
         self.absent: Sequence[int] = ()
@@ -171,6 +170,7 @@ class SharedRates:
         self.absent = [number for number, each in enumerate(written) if _ABSENT in each]
         first = next((each for each in written if _ABSENT not in each), self._common)
         rows = [_keep_valid(first if _ABSENT in each else each) for each in written]
+        is_first = not self.were_compared
         self._own = rows[rank]
         self._common = rows[0]
         self._age = 0
@@ -178,15 +178,13 @@ class SharedRates:
         # A scheduler is a step behind if its worker's `GradScaler` has skipped one, which is nobody's mistake.
         other = next((number for number, each in enumerate(rows) if not are_near(each, rows[0])), None)
         self._apart = 0 if other is None else self._apart + 1
-        if other is not None and self._apart > self.patience and rank == 0 and not self._has_warned:
-            self._has_warned = True
+        if other is not None and self._apart > self.patience:
             its, common = describe_difference(rows[other], rows[0])
-            warn_in_script(
-                Unresolved(
-                    f"rank {other} has the learning rate {its}, but rank 0 has {common}; all workers now follow rank"
-                    " 0, though the others' scripts see their own rates. Give a scheduler the same metric, and load"
-                    " the same checkpoint, on all processes"
-                )
+            self._findings.defer(
+                "different rates",
+                f"rank {other} has the learning rate {its}, but rank 0 has {common}, and all would train with that",
+                "give a scheduler the same metric, and load the same checkpoint, on all processes",
+                has_done_harm=is_first,  # all steps so far may have had different rates
             )
 
     def compare_queued(self, gathered: Sequence[Tensor], rank: int) -> None:

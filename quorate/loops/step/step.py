@@ -10,7 +10,6 @@ from typing import Any
 from quorate.core.errors import QuorateError
 from quorate.core.shared_models import mark_shared
 from quorate.core.torch_internals import get_backward_pass_id
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.clock import Place
 from quorate.loops.step import hooks
 from quorate.loops.step.boost import Boost, RateFactors
@@ -216,7 +215,6 @@ class Step:
         self.end_open_step()
         own_seconds = 0.0 if self.on_finish is None else self.transport.processes.read_own_seconds()
         self.transport.finish()
-        if text := script.findings.describe_deferred():
-            self.transport.processes.warn(Unresolved(text))
         if self.on_finish is not None:
             self.on_finish(own_seconds)
+        script.findings.raise_deferred(has_ended=True)

@@ -87,9 +87,14 @@ class WatchedScript:
         self.between_passes = BetweenPasses()
         self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
         self.writes = [Writes(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
-        self.uses = OwnModelUses(self.has_own_model, lambda text: self._transport.processes.warn(text))
-        self.uses.measure_weights = lambda: [each.measure() for each in self.writes]
         self.clock = Clock()
+        self.uses = OwnModelUses(
+            self.has_own_model,
+            lambda: self.clock.made,
+            self.findings,
+            lambda text: self._transport.processes.warn(text),
+        )
+        self.uses.measure_weights = lambda: [each.measure() for each in self.writes]
         self.division = Division()
         self.may_repeat_data = False
         """Whether the script is yet to be told if all workers pass over the same data."""

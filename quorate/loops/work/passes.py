@@ -311,7 +311,7 @@ class Passes:
             self._weight.pending += (self._weight.value - 1) * (self._usual.steps if self._usual else 1)
         if position > (self._stride.items if self._stride else 1) and not steps:
             if self._late_call.has_come:  # unlike a resumed script that only passes over the batches that it has had
-                self._findings.defer("pass without steps", *_WITHOUT_STEPS)
+                self._findings.defer("pass without steps", *_WITHOUT_STEPS, has_done_harm=True)
         elif length is not None and position < length:
             raise QuorateError(
                 f"the iterator has run out after the work of {position} of its {length} items. The workers need more"

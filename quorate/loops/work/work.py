@@ -16,7 +16,6 @@ from torch.utils.data import DataLoader
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.core.torch_internals import get_parameter_table, list_inner_schedulers
-from quorate.core.warning_kinds import Unresolved
 from quorate.loops.script.epoch_count import count_epochs
 from quorate.loops.script.same_data import is_split
 from quorate.loops.script.schedulers import Schedulers, ends_after
@@ -149,6 +148,7 @@ class Work:
         self._stack = ExitStack()
         self._has_compared = False
         self._has_checked_lengths = False
+        self._has_known_length = False
         self._has_one_order = False  # by the loader's own generators
         self.compared = 1
         """The processes that have compared their data."""
@@ -328,8 +328,9 @@ class Work:
         workers = self.processes.workers
         assert self.passes is not None
         self.passes.report.finish(own_seconds, workers, self._is_cut_off(), self.script.division.gives_one_machine_step)
-        for problem, remedy in self._find_wrong_lengths(strides_left=0):  # of a run whose length was not known
-            self.processes.warn(Unresolved(f"{problem}; {remedy}"))
+        if not self._has_known_length:  # a known one was compared at the start, and a run may stop early
+            for problem, remedy in self._find_wrong_lengths(strides_left=0):
+                self.script.findings.defer("schedule length", problem, remedy, has_done_harm=True)
 
     def _find_wrong_lengths(self, strides_left: int) -> Iterator[tuple[str, str]]:
         """Yield the problem and the remedy of each schedule that seems to be built for DDP."""
@@ -359,6 +360,7 @@ class Work:
             return
         if strides_left <= 0:
             return
+        self._has_known_length = True
         for problem, remedy in self._find_wrong_lengths(strides_left):
             if self.length is None:
                 remedy += ". If the run has another length, give that as `steps`"

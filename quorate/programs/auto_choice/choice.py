@@ -39,7 +39,7 @@ from quorate.programs.local_steps.planner import (
     LOOP_STEPS,
     Workers,
 )
-from quorate.programs.local_steps.skew import NO_ROOM, describe_skew, has_room_for_sharing
+from quorate.programs.local_steps.skew import NO_ROOM, describe_lasting_skew, describe_skew, has_room_for_sharing
 from quorate.programs.scaling.rounds import Rounds
 from quorate.training.script import Script
 
@@ -100,7 +100,10 @@ class Chooser(Policy):
                 script.report(NO_ROOM)
         # The growth of gradients, which would show too high a rate, is unknown.
         limits = replace(limits, boost=before.limits.boost)
-        return await self._choose(before, drift, taken, limits, must_measure=self.node.is_check_due)
+        choice = await self._choose(before, drift, taken, limits, must_measure=self.node.is_check_due)
+        if script is not None and limits.skew and not choice.way.is_synchronous:
+            script.refuse_different_data(*describe_lasting_skew(limits.skew))
+        return choice
 
     async def _share_gradients(self, script: Script, before: Choice) -> Choice:
         """Leave the exchange to the script, until it finds that the workers' data are alike."""

@@ -40,6 +40,15 @@ def describe_skew(skew: float) -> str:
     )
 
 
+def describe_lasting_skew(skew: float) -> tuple[str, str]:
+    """Return the problem and the remedy of workers with different data that can't share their gradients."""
+    return (
+        f"the workers' data differ ({skew:.0%} of their drift is systematic), and they can't share their gradients."
+        " Local steps on such data may leave the model far worse than one that is trained on the pooled data",
+        'give all workers the same data, or use the program "synchronous_sgd" in a process group',
+    )
+
+
 def can_find_skew(momentum: float) -> bool:
     """Return whether an optimizer's momentum fades soon enough."""
     return momentum**LAG < _MOST_REMEMBERED

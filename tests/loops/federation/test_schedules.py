@@ -9,9 +9,10 @@ import torch
 from torch.optim import lr_scheduler
 
 import quorate
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.loops.federation.server.storage import _read_pace
 from quorate.loops.federation.worker.schedules import Schedules
+from quorate.loops.findings import Findings
 from quorate.programs.rounds.messages import Schedule
 from tests.loops import habits
 
@@ -122,6 +123,15 @@ def test_a_script_that_only_logs_the_runs_step_has_the_runs_rates(world, monkeyp
         require_rates(host, habit, lag=9, first=36)
 
 
+@pytest.mark.integration
+def test_a_rate_that_is_set_by_hand_stops_a_replacement_that_has_not_come_as_far(world):
+    habit = habits.BY_HAND[0]
+    world.at(2.45, world.start(run_habit, 0, habit=habit).kill)
+    world.start(run_habit, 0, at=3.0, habit=habit)
+    with pytest.raises(QuorateError, match="no worker's has kept up with the run"):
+        world.run()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("reads_steps", [False, True])
 @pytest.mark.parametrize("habit", habits.BY_HAND)
@@ -129,8 +139,8 @@ def test_a_rate_that_is_set_by_hand_stays_when_no_script_has_come_as_far(world, 
     monkeypatch.setattr(habits.Host, "reads_steps", reads_steps)
     world.at(2.45, world.start(run_habit, 0, habit=habit).kill)
     world.start(run_habit, 0, at=3.0, habit=habit)
-    with pytest.warns(QuorateWarning, match="no worker's has kept up with the run"):
-        ((host, _),) = world.run()
+    world.accepted.add("different rates")
+    ((host, _),) = world.run()
     first = min(host.rates)[0]
     plain = habits.run_plainly(habit)[0].rates
     assert [host.rates[first + own, 0] for own in range(15)] == [plain[first - 1, 0]] * 15
@@ -226,7 +236,7 @@ def test_workers_of_different_sizes_call_the_schedulers_of_accelerate_at_their_o
     def train(processes, first, common):
         _, optimizer = habits.create()
         scheduler = lr_scheduler.LambdaLR(optimizer, lambda calls: 1 - calls / (100 * processes))
-        schedules = Schedules([optimizer], lambda: [scheduler], 1, processes, pytest.fail)
+        schedules = Schedules([optimizer], lambda: [scheduler], 1, processes, Findings(), pytest.fail)
         rates = []
         for made in range(30):
             rates.append((schedules.begin_step(first + made, made, common) or [optimizer.param_groups[0]["lr"]])[0])
@@ -242,7 +252,7 @@ def test_workers_of_different_sizes_call_the_schedulers_of_accelerate_at_their_o
 def test_a_scheduler_is_called_as_often_for_a_skipped_step_as_for_any_other():
     _, optimizer = habits.create()
     scheduler = lr_scheduler.ExponentialLR(optimizer, 0.99)
-    schedules = Schedules([optimizer], lambda: [scheduler], 1, 1, pytest.fail)
+    schedules = Schedules([optimizer], lambda: [scheduler], 1, 1, Findings(), pytest.fail)
     for made, step in enumerate((0, 1, 2, 3, 9, 10)):
         schedules.begin_step(step, made, None)
         assert scheduler.last_epoch == 2 * step
@@ -254,7 +264,7 @@ def test_a_scheduler_is_called_as_often_for_a_skipped_step_as_for_any_other():
 def test_a_script_that_resumes_sgd_from_its_own_checkpoint_keeps_its_rates():
     _, optimizer = habits.create()
     optimizer.state[optimizer.param_groups[0]["params"][0]] = {"momentum_buffer": None}
-    schedules = Schedules([optimizer], list, 1, 1, pytest.fail)
+    schedules = Schedules([optimizer], list, 1, 1, Findings(), pytest.fail)
     common = Schedule(step=59, made=59, is_by_hand=True, rates=(0.05, 0.02))
     schedules.begin_step(60, 0, common)
     optimizer.param_groups[0]["lr"] = 0.04
@@ -265,7 +275,7 @@ def test_a_run_of_version_0_5_continues_its_schedulers():
     _, optimizer = habits.create()
     schedulers = [lr_scheduler.ExponentialLR(optimizer, 0.9), lr_scheduler.StepLR(optimizer, 1, 0.5)]
     stored = _read_pace({"origin 0": 0, "rate 0": 1.0, "origin 1": 0, "rate 1": 0.1})
-    assert Schedules([optimizer], lambda: schedulers, 1, 1, pytest.fail).begin_step(25, 0, stored) is None
+    assert Schedules([optimizer], lambda: schedulers, 1, 1, Findings(), pytest.fail).begin_step(25, 0, stored) is None
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.05 * 0.9**25 * 0.5**2)
 
 
@@ -275,7 +285,7 @@ def test_a_rate_far_from_the_runs_gets_one_line_in_the_fourth_step_after_a_resum
     optimizer = torch.optim.Adam([weight], 0.5)
     optimizer.state[weight]["step"] = 20
     lines = []
-    schedules = Schedules([optimizer], list, 2, 1, pytest.fail, lines.append)
+    schedules = Schedules([optimizer], list, 2, 1, Findings(), pytest.fail, lines.append)
     for made, count in enumerate(warnings):
         assert schedules.begin_step(20 + made, made, Schedule(step=19, made=19, rates=(rate,))) == (rate,)
         assert len(lines) == count
@@ -286,7 +296,7 @@ def test_a_latecomer_is_warned_when_its_epochs_have_become_the_runs(source, step
     optimizer = torch.optim.SGD([torch.zeros(1)], 0.5)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
     lines = []
-    schedules = Schedules([optimizer], lambda: [scheduler], 2, 1, lines.append)
+    schedules = Schedules([optimizer], lambda: [scheduler], 2, 1, Findings(), lines.append)
     schedules.begin_step(20, 0, None)
     schedules.begin_step(24, 1, Schedule(step=step, rates=(0.5,), sources=(source,)))
     assert sum("counts the epochs of this worker" in each for each in lines) == warnings
@@ -299,7 +309,7 @@ def test_a_latecomer_is_warned_when_its_epochs_have_become_the_runs(source, step
 def test_the_source_takes_over_a_schedule_only_as_a_replacement_or_after_a_return(source, steps, takes_over):
     optimizer = torch.optim.SGD([torch.zeros(1)], 0.5)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 100)
-    schedules = Schedules([optimizer], lambda: [scheduler], 2, 1, print)
+    schedules = Schedules([optimizer], lambda: [scheduler], 2, 1, Findings(), print)
     for made, step in enumerate(steps):
         common = Schedule(step=step, rates=(0.5,), numbers={"0.last_epoch": 7}, sources=(source,))
         schedules.begin_step(step, made, common)
@@ -309,7 +319,7 @@ def test_the_source_takes_over_a_schedule_only_as_a_replacement_or_after_a_retur
 def build_linear_schedule(worker):
     _, optimizer = habits.create()
     scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 100)
-    return optimizer, scheduler, Schedules([optimizer], lambda: [scheduler], worker, 1, pytest.fail)
+    return optimizer, scheduler, Schedules([optimizer], lambda: [scheduler], worker, 1, Findings(), pytest.fail)
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")

@@ -7,7 +7,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import quorate
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.loops.federation.worker.script_end import _Allowance, _Verdict
 from tests.loops import habits
 
@@ -83,7 +83,7 @@ def test_a_last_use_before_the_last_average_is_reported(world, at_end):
 
 
 @pytest.mark.integration
-def test_a_script_is_told_once_that_it_uses_its_own_model(world, recwarn):
+def test_a_script_stops_soon_after_it_has_saved_its_own_model(world, recwarn):
     def script(machine, **settings):
         model, optimizer = habits.create()
         host = habits.Host()
@@ -92,13 +92,14 @@ def test_a_script_is_told_once_that_it_uses_its_own_model(world, recwarn):
                 host.train(model, habits.TRAIN[0], optimizer)
                 with loop.common():
                     host.validate(model)
-                if step == 4 or step > 8:
+                if step in (4, 9):
                     habits.save(model)
-                assert len(recwarn) == (step > 9)
+                assert step < 11
 
     world.start(script, 0)
-    world.run()
-    assert "the script saves this worker's own model" in str(recwarn[0].message)
+    with pytest.raises(QuorateError, match="the script saves this worker's own model"):
+        world.run()
+    assert not recwarn
 
 
 def test_without_a_with_a_script_that_cant_reach_its_end_fails_and_says_why(world):

@@ -11,7 +11,8 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateError
+from quorate.loops.findings import Findings
 from quorate.loops.group.training_loop import DistributedLoop
 from quorate.programs.local_sgd import local_sgd
 from quorate.training.sync_periods.every import every
@@ -135,8 +136,10 @@ def validate_after_steps(node, swaps, sets_mode_first):
 
 
 @pytest.mark.parametrize("sets_mode_first", [False, True])
-def test_swapped_weights_get_no_warning_but_the_ranks_own_do(sets_mode_first):
+def test_swapped_weights_may_be_validated_but_the_ranks_own_may_not(monkeypatch, sets_mode_first):
     swapped, _ = run_ranks(partial(validate_after_steps, swaps=True, sets_mode_first=sets_mode_first))
-    with pytest.warns(QuorateWarning, match="this worker's own model"):
-        plain, _ = run_ranks(partial(validate_after_steps, swaps=False, sets_mode_first=sets_mode_first))
+    with pytest.raises(QuorateError, match="this worker's own model"):
+        run_ranks(partial(validate_after_steps, swaps=False, sets_mode_first=sets_mode_first))
+    monkeypatch.setattr(Findings, "is_accepted", lambda own, name: True)
+    plain, _ = run_ranks(partial(validate_after_steps, swaps=False, sets_mode_first=sets_mode_first))
     assert torch.equal(swapped, plain)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
 
@@ -235,24 +236,34 @@ def test_the_common_model_is_the_last_average_with_later_loads():
     assert run_workers(script) == [5, 7]
 
 
-@pytest.mark.parametrize(
-    ("then", "message"),
-    [("step", "own model"), ("synchronize", "own model"), ("end", "`steps=1`"), ("skip", "`steps=5`")],
-)
-def test_saving_a_workers_own_model_is_reported(then, message):
+@pytest.mark.parametrize(("skipped", "message"), [(0, "`steps=1`"), (4, "`steps=5`")])
+def test_a_last_save_before_the_last_average_is_reported(skipped, message):
     def script(worker):
-        with worker.open(make_program()) as loop:
+        with worker.open(make_program()):
             worker.step()
             worker.model.state_dict()
-            if then == "step":
-                worker.step()
-            if then == "synchronize":
-                loop.synchronize()
-            if then == "skip":
+            if skipped:
                 worker.script.clock.is_used = True
-                worker.script.clock.skip(4, 0.0)
+                worker.script.clock.skip(skipped, 0.0)
 
     with pytest.warns(QuorateWarning, match=message):
+        run_workers(script, 1)
+
+
+@pytest.mark.parametrize("use", [lambda model: model.state_dict(), lambda model: model.eval().train()])
+@pytest.mark.parametrize(
+    ("steps", "accept", "stops"),
+    [([2], [], True), ([2, 3], [], True), ([1, 3, 5], [], True), ([2], ["own model"], False), (range(2, 7), [], False)],
+)
+def test_using_a_workers_own_model_stops_unless_it_comes_in_every_step(use, steps, accept, stops):
+    def script(worker):
+        with worker.open(make_program(), accept=accept):
+            for step in range(8):
+                worker.step()
+                if step in steps:
+                    use(worker.model)
+
+    with pytest.raises(QuorateError, match="this worker's own model") if stops else nullcontext():
         run_workers(script, 1)
 
 
@@ -266,18 +277,19 @@ def test_checkpoints_of_own_models_are_reported_unless_all_ranks_save_them():
             worker.step()
 
     run_workers(partial(script, 2))
-    with pytest.warns(QuorateWarning, match="saves this worker's own model"):
+    with pytest.warns(QuorateWarning, match="only some processes have saved checkpoints"):
         run_workers(partial(script, 1))
 
 
-def test_rates_that_no_round_has_compared_are_compared_at_the_end():
+def test_rates_that_differ_only_after_the_last_step_stop_nothing():
     def script(worker):
         with worker.open(make_program(resumable_in_loop=False)):
             worker.step()
             worker.optimizer.param_groups[0]["lr"] += worker.rank
+        return worker.x
 
-    with pytest.warns(QuorateWarning, match="rank 1 has the learning rate 2"):
-        run_workers(script)
+    first, second = run_workers(script)
+    assert first == second
 
 
 @pytest.mark.parametrize(("data", "notes"), [([[7], [7]], 1), ([[7], [8]], 0), ([[], []], 0), ([[7]], 0)])
@@ -580,7 +592,7 @@ def test_equal_first_batches_stop_a_run_whose_clock_would_count_them(has_clock):
 
 
 @pytest.mark.parametrize(("later_steps", "accept"), [(1, []), (1, ["own model"]), (0, [])])
-def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(recwarn, later_steps, accept):
+def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(later_steps, accept):
     def script(worker):
         with worker.open(average_every(4), accept=accept) as loop:
             worker.step()
@@ -594,7 +606,6 @@ def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(r
             run_workers(script)
         return
     assert run_workers(script) == [2 * (1 + later_steps)] * 2
-    assert any("had no common model" in str(each.message) for each in recwarn) == (not accept)
 
 
 def test_the_common_model_covers_all_optimizers_and_their_states_outlast_the_loop():

@@ -6,12 +6,17 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from quorate.loops.findings import Findings
 from quorate.loops.step import shared_rates
 from quorate.loops.step.shared_rates import SharedRates, follow_rates, queue_rates, read_rates
 
 
+def make_rates(optimizer):
+    return SharedRates(optimizer, Findings())
+
+
 def test_rates_that_have_differed_once_are_compared_at_each_synchronisation():
-    rates = SharedRates(torch.optim.SGD([torch.zeros(1)], 0.1))
+    rates = make_rates(torch.optim.SGD([torch.zeros(1)], 0.1))
     due = []
     for other in (0.1, 0.2, 0.1):
         rates.compare([rates.write(), torch.tensor([other], dtype=torch.float64)], 1)
@@ -65,7 +70,7 @@ def test_rates_are_on_a_gpu_if_all_their_tensors_share_it(devices, expected):
     tensors = [Placed() for _ in devices]
     for tensor, device in zip(tensors, devices, strict=True):
         tensor.device = torch.device(device)
-    assert SharedRates(with_rates(0.1, *tensors)).are_on_gpu == expected
+    assert make_rates(with_rates(0.1, *tensors)).are_on_gpu == expected
 
 
 def test_queued_rates_are_waited_for_once_when_they_are_first_read(waits):
@@ -79,13 +84,13 @@ def test_queued_rates_are_waited_for_once_when_they_are_first_read(waits):
 
 @pytest.mark.parametrize("flag", [False, True])
 def test_a_message_has_the_exact_rates_and_then_the_flag(flag):
-    rates = SharedRates(with_rates(0.1, 0.3))
+    rates = make_rates(with_rates(0.1, 0.3))
     assert rates.write().tolist() == [0.1, 0.3]
     assert rates.queue(CPU, flag).tolist() == [0.1, 0.3, flag]
 
 
 def test_a_message_from_a_gpu_arrives_with_a_later_copy(waits):
-    message = SharedRates(with_rates(torch.tensor(0.5), 0.1)).queue(CPU, True)
+    message = make_rates(with_rates(torch.tensor(0.5), 0.1)).queue(CPU, True)
     assert not waits
     read_rates([with_rates(1.0)])
     assert message.tolist() == [0.5, 0.1, 1]
@@ -93,7 +98,7 @@ def test_a_message_from_a_gpu_arrives_with_a_later_copy(waits):
 
 def test_the_largest_rate_is_that_of_the_next_step():
     optimizer = with_rates(1.0, 2.0)
-    rates = SharedRates(optimizer)
+    rates = make_rates(optimizer)
     assert (rates.largest, rates.were_compared) == (2, False)
     rates.compare([rates.write(), rates.write()], 1)
     optimizer.param_groups[1]["lr"] = 16.0
@@ -104,7 +109,7 @@ def test_the_largest_rate_is_that_of_the_next_step():
 
 
 def test_a_gpu_is_not_waited_for_after_the_first_comparison(waits):
-    rates = SharedRates(with_rates(1.0, 2.0))
+    rates = make_rates(with_rates(1.0, 2.0))
     assert rates.largest == 2
     waits.clear()
     gathered = torch.tensor([[5.0, inf], [5.0, nan], [1.0, 2.0]])
@@ -121,7 +126,7 @@ def test_unchanged_rates_are_replaced_by_the_common_ones_without_rounding():
 
 @pytest.mark.parametrize(("is_exchanging", "steps"), [(False, 8), (True, 256)])
 def test_equal_rates_are_compared_again_at_the_first_synchronisation_after_some_steps(is_exchanging, steps):
-    rates = SharedRates(with_rates(0.1))
+    rates = make_rates(with_rates(0.1))
     for _ in range(2):
         rates.compare([rates.write(), rates.write()], 0)
         for _ in range(steps):

@@ -122,8 +122,8 @@ class Worker:
         self._script.given = self._script.facts = ScriptFacts()
         self._script.repeated_steps = RepeatedSteps([[self.optimizer]])
         self._script.between_passes = BetweenPasses()
-        self._script.uses = OwnModelUses(bool, self.link.warn)
         self._script.findings = Findings()
+        self._script.uses = OwnModelUses(bool, lambda: self.clock.made, self._script.findings, self.link.warn)
         self._script.has_same_data = self._script.may_differ = self._script.is_in_iteration = False
         self._script.mark_weights = lambda: None
         self._script.writes = []

@@ -455,16 +455,32 @@ def test_a_schedule_that_is_longer_or_shorter_by_the_number_of_processes_stops_t
     scheduler = make(worker.optimizer, length)
     names = {"split_work": quorate.split_work, "step": lambda: (worker.optimizer.step(), scheduler.step())}
     stops = is_wrong and (loop != "unknown" or steps is not None)
-    refusal = pytest.raises(QuorateError, match=f" {min(200, length)} of ") if stops else nullcontext()
-    with refusal, worker.open([scheduler], steps, knows_torchrun):
+    refusal = pytest.raises(QuorateError, match=f" {min(200, length)} of ")
+    with refusal if stops else nullcontext(), worker.open([scheduler], steps, knows_torchrun):
         run_script(SCHEDULED_LOOPS[loop], names)
     if stops:
         assert worker.clock.made <= 3
         return
     before = scheduler.state_dict()
     worker.on_finish(worker.link.own_seconds)
-    assert sum("learning rate's schedule" in each for each in worker.link.lines) == is_wrong
+    with refusal if is_wrong else nullcontext():
+        worker.script.findings.raise_deferred(has_ended=True)
     assert scheduler.state_dict() == before
+
+
+@pytest.mark.integration
+def test_a_run_that_stops_early_is_not_taken_for_one_with_a_wrong_schedule():
+    worker = Worker()
+    scheduler = CosineAnnealingLR(worker.optimizer, 200)
+    with worker.open([scheduler], None, True):
+        for _epoch in range(4):
+            for _ in quorate.split_work([0] * 50):
+                worker.optimizer.step()
+                scheduler.step()
+            break
+    worker.on_finish(worker.link.own_seconds)
+    worker.script.findings.raise_deferred(has_ended=True)
+    assert scheduler.last_epoch == 50
 
 
 @pytest.mark.integration

@@ -14,7 +14,7 @@ import torch.distributed as dist
 import quorate
 from quorate.programs.auto_choice import choice, crew
 from quorate.programs.local_steps import roster
-from tests.integrations.launch import OWN_MODEL, run_cases
+from tests.integrations.launch import accept_own_models, run_cases
 from tests.loops import habits
 from tests.loops.transports import gather, join
 from tests.loops.work import scripts
@@ -227,4 +227,5 @@ def case_on_a_thin_link_adam_streams_to_the_minimum_of_the_mean_loss(folder):
 
 
 if __name__ == "__main__":
-    run_cases(globals(), ignored=OWN_MODEL)
+    accept_own_models()
+    run_cases(globals())

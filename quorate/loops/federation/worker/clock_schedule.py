@@ -59,8 +59,8 @@ class ClockSchedule:
             clock=max(1, int(clock.due) if clock.is_behind else clock.time),
         )
 
-    def begin_step(self, step: int, state: State) -> Sequence[float] | None:
-        """Return the rates for the next step of all optimizers; None if they are the script's."""
+    def begin_step(self, step: int, state: State, is_quiet: bool = False) -> Sequence[float] | None:
+        """Return the run's rates for the next step; None if they are the script's. `is_quiet`: they won't be used."""
         self._step = step
         own = tuple(self._queued)  # those of the last step, for which a GPU is not waited for
         self._queued = queue_rates(self._optimizers)
@@ -75,7 +75,7 @@ class ClockSchedule:
             self._rates = common.rates
         elif is_settled and not are_near(own, common.rates):
             self._rates = common.rates
-            if self._constant % _FEWEST_CONSTANT == 0:
+            if self._constant % _FEWEST_CONSTANT == 0 and not is_quiet:
                 its, theirs = describe_difference(own, common.rates)
                 self._log(f"this worker trains at the run's learning rate {theirs}, though its script sees {its}")
         return self._rates

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from quorate.loops.federation.worker import draws
 from quorate.loops.federation.worker.connection import Connection
 from quorate.loops.script import search
 from quorate.loops.step.watched import WatchedScript
 from quorate.programs.common.status import is_verbose
 from quorate.programs.local_steps.planner import describe_rare_averages
-from quorate.programs.local_steps.skew import describe_skew
+from quorate.programs.local_steps.skew import describe_lasting_skew, describe_skew
 from quorate.programs.rounds.choice import describe_pace
 from quorate.programs.rounds.messages import State
 
@@ -21,9 +23,14 @@ FIRST_STEPS = 16
 
 
 class Notices:
-    """Each notice appears once."""
+    """Each notice appears once.
 
-    def __init__(self, script: WatchedScript, run: Connection) -> None:
+    Args:
+        can_share: Returns whether this worker could share its gradients.
+    """
+
+    def __init__(self, script: WatchedScript, run: Connection, can_share: Callable[[], bool]) -> None:
+        self._can_share = can_share
         self._script = script
         self._run = run
         self.has_predecessor = False
@@ -43,6 +50,8 @@ class Notices:
         if pace.skew and not self._has_told_skew and not run.settings.own_data:
             self._has_told_skew = True
             run.log(f"step {run.step}: {describe_skew(pace.skew)}")
+            if run.settings.program == "auto" and not pace.shares_gradients and not self._can_share():
+                self._script.findings.defer("different data", *describe_lasting_skew(pace.skew), has_done_harm=True)
         if run.state.same_batch and not self._script.findings.is_accepted("same batches"):
             self._report_same_batch()
 

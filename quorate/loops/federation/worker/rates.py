@@ -91,12 +91,12 @@ class RunRates:
     def begin_step(self) -> bool:
         """Choose the rates of a step; return whether the schedule may be ahead of the script's loop."""
         run = self._run
-        self._script.uses.report(may_resume=False)
+        self._script.uses.require_common(may_resume=False)
         if self._by_clock is not None:
             self._by_clock.worker = run.number
-            self._rates = self._by_clock.begin_step(run.step, run.state)
-            if run.is_sharing or self._party.has_own_schedules:
-                self._rates = None
+            follows = not (run.is_sharing or self._party.has_own_schedules)
+            rates = self._by_clock.begin_step(run.step, run.state, is_quiet=not follows)
+            self._rates = rates if follows else None
             return False
         if self._party.own is not None:  # each party has its own steps and schedule
             return False

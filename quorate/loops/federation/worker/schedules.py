@@ -17,8 +17,9 @@ from typing import Any
 from torch.optim import Optimizer
 
 from quorate.core.log import print_event
-from quorate.core.warning_kinds import Expense, Unresolved, WarningText
+from quorate.core.warning_kinds import Expense, WarningText
 from quorate.loops.federation.worker.own_schedule import OwnSchedule, Record
+from quorate.loops.findings import Findings
 from quorate.loops.script.wrappers import _count_optimizer_steps
 from quorate.loops.step.shared_rates import are_equal, are_near, describe_difference, follow_rates, read_rates
 from quorate.programs.rounds.messages import Schedule
@@ -44,6 +45,7 @@ class Schedules:
         list_schedulers: Returns the schedulers.
         worker: This worker's number.
         processes: The number of its processes.
+        findings: Those that the script has accepted.
         warn: Shows a warning once.
         log: Shows a line.
     """
@@ -54,6 +56,7 @@ class Schedules:
         list_schedulers: Callable[[], Sequence[Any]],
         worker: int,
         processes: int,
+        findings: Findings,
         warn: Callable[[WarningText], None],
         log: Callable[[str], None] = print_event,
     ) -> None:
@@ -61,6 +64,7 @@ class Schedules:
         self._list_schedulers = list_schedulers
         self.worker = worker
         self._processes = processes
+        self._findings = findings
         self._warn = warn
         self._log = log
         self._has_loaded = bool(optimizers[0].state)
@@ -234,11 +238,11 @@ class Schedules:
         own = self.own.last.rates
         rates = follow_rates(own, *self._compared)
         if self._is_by_hand and self._followed.made < _NEAR * (self.own.last.step - _FEW_STEPS) - self.round_steps:
-            self._warn(
-                Unresolved(
-                    "the script sets its learning rate by its own counter, but no worker's has kept up with the run,"
-                    f" so the rate stays at the last one that any script has reached; {_REMEDY}"
-                )
+            self._findings.require_accepted(
+                "different rates",
+                "the script sets its learning rate by its own counter, but no worker's has kept up with the run, so the"
+                " rate would stay at the last one that any script has reached",
+                _REMEDY,
             )
         elif rates is not own and not self._has_told_rate and self._is_far_from(rates):
             self._has_told_rate = True

@@ -115,7 +115,7 @@ class ServerTransport:
         self.common = ServerModel(script, self.processes, self._party.validator)
         self.passes = self.common
         self._rates = RunRates(script, self.processes, self.party)
-        self._notices = Notices(script, self.processes)
+        self._notices = Notices(script, self.processes, lambda: not team.is_sharded and self._has_room_for_sharing())
         self.leaving = Leaving(script, self.processes, self.common, self._rates, self._party.validator)
         # An epsilon does not cover what these send, and a worker that lies could spoil it for all.
         has_noise = self._protections.has_noise or privacy is not None
@@ -202,7 +202,9 @@ class ServerTransport:
         (self._number,) = team.wait_for_numbers([identity.number])
         run.number = to_worker(self._number)
         list_schedulers = partial(self._objects.list_schedulers, optimizers)
-        self._rates.schedules = Schedules(optimizers, list_schedulers, run.number, team.size, run.warn, run.log)
+        self._rates.schedules = Schedules(
+            optimizers, list_schedulers, run.number, team.size, self._script.findings, run.warn, run.log
+        )
         welcome = self._begin_rounds(model, stack) if team.is_first else None
         self.leaving.script_end = ScriptEnd(team, run.now if team.is_first else None, stack)
         run.follow()

@@ -9,6 +9,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from quorate.loops.federation.worker import own_schedule
 from quorate.loops.federation.worker.own_schedule import OwnSchedule
 from quorate.loops.federation.worker.schedules import Schedules
+from quorate.loops.findings import Findings
 from quorate.loops.step.shared_rates import QueuedRates, read_rates
 from quorate.programs.rounds.messages import Schedule
 
@@ -50,7 +51,7 @@ def test_after_its_first_three_steps_a_worker_sees_a_set_rate_one_step_late(opti
 
 
 def test_an_update_describes_the_last_step_whose_rates_have_arrived(optimizer):
-    schedules = Schedules([optimizer], list, 1, 1, print)
+    schedules = Schedules([optimizer], list, 1, 1, Findings(), print)
     for step in range(6):
         optimizer.param_groups[0]["lr"] = 10 - step
         schedules.begin_step(step, step, None)

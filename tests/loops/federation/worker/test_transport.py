@@ -312,6 +312,15 @@ def test_auto_prints_each_new_pace_and_what_a_long_cycle_means_for_a_clock(proce
     assert process.count_lines("only every 40 steps") == has_clock
 
 
+@pytest.mark.parametrize(("accept", "stops"), [((), True), (["different data"], False)])
+def test_different_data_stop_a_worker_that_has_no_room_for_shared_gradients(process, monkeypatch, accept, stops):
+    monkeypatch.setattr("quorate.programs.local_steps.skew.free_memory", lambda device: 0)
+    process.join(program="auto", accept=accept)
+    with pytest.raises(QuorateError, match="can't share their gradients") if stops else nullcontext():
+        process.step(pace={"skew": 0.4})
+        process.step()
+
+
 def test_different_data_are_named_once(process):
     process.join(program="auto")
     process.step(pace={"skew": 0.4})
@@ -373,14 +382,15 @@ def test_whole_passes_over_data_that_are_not_private_get_one_note(process, check
 
 
 @pytest.mark.parametrize("has_clock", [False, True])
-def test_a_checkpoint_of_the_workers_own_model_gets_a_warning_in_the_next_step(process, has_clock):
+def test_a_checkpoint_of_the_workers_own_model_stops_it(process, has_clock):
     process.join()
     if has_clock:
         process.loop._step.begin_clock()
     process.step()
     process.model.state_dict()
     process.optimizers[0].state_dict()
-    with warns("saves this worker's own model"):
+    process.step()
+    with pytest.raises(QuorateError, match="saves this worker's own model"):
         process.step()
 
 
@@ -406,11 +416,11 @@ def test_skipped_steps_need_no_length_without_a_schedule(process):
     process.step()
 
 
-def test_a_rate_by_hand_may_lag_two_cycles_behind_the_run_without_a_warning(make_process):
+def test_a_rate_by_hand_may_lag_two_cycles_behind_the_run(make_process):
     schedule = Schedule(step=115, made=78, rates=(0.5,), is_by_hand=True)  # 0.9 * (116 - 16) - 2 * 6 steps
     process = make_process(step=116, schedule=schedule).join()
     process.step()
-    with warns("no worker's has kept up"):
+    with pytest.raises(QuorateError, match="no worker's has kept up"):
         process.step()
 
 
