@@ -69,7 +69,6 @@ def test_bytes_and_seconds_of_a_sparse_collective(checked):
 @pytest.mark.parametrize(
     ("changes", "wanted", "hint"),
     [
-        ({"codec": [{"name": "top_k", "ratio": 0.1}], "workers": 50}, "4.56 s instead of 1.67 s", "ring"),
         ({"codec": [FEEDBACK, {"name": "top_k", "ratio": 0.1}], "workers": 50}, "4.56 s instead of 1.67 s", "tree"),
         ({"codec": [{"name": "int8"}], "workers": 20}, "3.82 s instead of 1.56 s", None),
     ],

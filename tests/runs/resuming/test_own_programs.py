@@ -13,7 +13,7 @@ pytestmark = [
 
 
 def interrupt(folder, monkeypatch, capfd, is_own, flags):
-    recipe = write_momentum_recipe(folder, is_own)
+    recipe = write_momentum_recipe(folder, is_own, self_check={"enabled": is_own})  # which would find the mistake
     assert "the machine has failed" in refusal(monkeypatch, capfd, "run", recipe, "--out", folder / "run", *flags)
     (folder / "fail").unlink()
     return recipe
