@@ -20,6 +20,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from quorate.core import quantities, registry
 from quorate.core.errors import RecipeError
 from quorate.core.mesh import Mesh
+from quorate.core.program_traits import get_traits
 from quorate.core.sites import Sites
 from quorate.core.version import VERSION
 from quorate.exchange.aggregators import runtime_arguments
@@ -194,6 +195,8 @@ def _component_settings_schema(kind: str, part: Any, definitions: Schema) -> Sch
             found = _with_description(found, setting.text or texts.get(setting.name, ""))
             properties[setting.name] = found | _describe_default(default)
             required += [setting.name] if default is inspect.Parameter.empty else []
+    if kind == "program" and (complete := get_traits(part).default_training):
+        required = [each for each in required if each not in complete({})["program"]]
     common = registry.common_keys(kind, part)
     for key, text in common.items():
         properties[key] = _with_description(_annotation_schema(_COMMON_TYPES[key], definitions), text)

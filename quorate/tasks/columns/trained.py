@@ -179,7 +179,8 @@ def list_far_values(columns: ByName[Column], features: Iterable[Feature], ranges
 
 def _is_shifted(column: Column, feature: Feature) -> bool:
     """Return whether the median of new numbers is far from that of the training."""
-    median = column.values.median() if column.values.dtype == pl.Float64 else None
+    has_median = column.values.dtype == pl.Float64 and column.values.count() > 2  # that of two values is their mean
+    median = column.values.median() if has_median else None
     return isinstance(median, float) and abs(median - feature.center) > _SHIFT * feature.scale
 
 

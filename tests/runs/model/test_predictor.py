@@ -81,7 +81,7 @@ def test_inputs_of_another_meaning_are_refused_unless_accepted(run, rows, doubt,
 
 
 def test_an_unknown_doubt_is_refused(run):
-    with pytest.raises(RecipeError, match="no value 'scales'"):
+    with pytest.raises(RecipeError, match="unknown finding 'scales'"):
         quorate.load(run.folder, accept=["scales"])
 
 
