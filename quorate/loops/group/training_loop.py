@@ -285,7 +285,7 @@ class DistributedLoop(Loop):
         was_alone = self._meetings.have_met.get(kind) is False
         if self.is_sharded or self._meetings.meet(kind, self.steps, time.monotonic() - self._group.synchronised_at):
             return self.checkpoint() if with_state else self._evaluate_on_all()
-        if not was_alone:
+        if not was_alone and (self._script.has_own_model() or self._group.buffers.are_changing):
             warn(
                 self._model.everyone,
                 Expense(

@@ -98,6 +98,7 @@ class Step:
         self.gradients.reads[number].is_exchanged = False
         script.note_update()
         script.writes[number].note_update(factors.stretch)
+        script.idle[number].note_update()
         transport.after_update(number)
         if self._ends.add(number):
             script.clock.count_step()
@@ -105,6 +106,8 @@ class Step:
         if transport.steps_locally and not transport.is_over:
             for each in script.writes:
                 each.remember()
+            if script.clock.is_used and script.may_differ:
+                script.idle[number].remember()
         script.is_in_iteration = is_in_iteration
         script.mark_weights()
 

@@ -57,6 +57,7 @@ class Verdict(Enum):
     UNKNOWN = auto()  # the samples differ at each read
     OTHER_ORDER = auto()
     OTHER_DRAWS = auto()  # each lap has other samples, of which the processes have some in common
+    OTHER_START = auto()  # the first items differ, and no more can be read
     SPLIT = auto()
 
 
@@ -235,7 +236,7 @@ def _compare_streams(source: Begun, gather: Gather, what: str) -> Verdict:
     if _are_equal(gathered):
         return Verdict.SAME if any(first) else Verdict.UNKNOWN
     if not is_repeatable:
-        return Verdict.SPLIT
+        return Verdict.OTHER_START
     source.forget()  # a loader with persistent processes has one iterator for all passes
     again = map(describe_parts, Begun(source.iterable).peek(_PROBES, seed))
     changed = set[int]().union(*map(find_changed_parts, first, again))

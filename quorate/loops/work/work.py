@@ -47,7 +47,8 @@ _NOTES = {
     Verdict.SPLIT: (
         "each process has its own part of the data, so `split_work` leaves its passes and rates as they are. As with"
         " DDP, fewer steps with more samples may end worse than one machine. For its result, give all the same loader,"
-        " without a `DistributedSampler` or `accelerator.prepare`, and seed whatever generates or splits the data"
+        " without a `DistributedSampler` or `accelerator.prepare`, and seed whatever generates or splits the data."
+        ' If all have the same data already, pass `data="same"`'
     ),
     Verdict.OTHER_DRAWS: "each process draws its samples at random by itself, so their batches are independent draws",
     Verdict.UNKNOWN: "the samples can't be compared between the processes, so they are assumed to be the same",
@@ -70,6 +71,11 @@ _OTHER_ORDER = (
     " at all",
     "give the shuffle a seed, as by `random.seed(0)` before it or by `.shuffle(seed=0)` for a data set, and sort lists"
     ' of files and sets. If independent draws are good enough, add the setting `data="same"`',
+)
+_OTHER_START = (
+    "the iterator of `quorate.split_work` begins with another item on each process. It can't be read twice, so it is"
+    " unknown whether they have the same data in different orders, or each has a part",
+    'pass `data="same"` or `data="split"` to `quorate.distributed`',
 )
 _BARE_OFFSETS = (
     "the loop's only variable is an offset into the data. Each worker gets other offsets, and some of them twice, so a"
@@ -321,6 +327,10 @@ class Work:
         verdict = compare_data(iterable if is_indexed else Begun(iterable), gather)
         if verdict == Verdict.OTHER_ORDER:
             raise QuorateError(*_OTHER_ORDER)
+        if verdict == Verdict.OTHER_START:
+            if not self._knows_torchrun:  # without its own process group, a script rarely takes a part by its rank
+                raise QuorateError(*_OTHER_START)
+            return Verdict.SPLIT
         self.script.has_same_data = verdict == Verdict.SAME and not isinstance(plain, range)
         return verdict
 

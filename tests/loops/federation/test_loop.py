@@ -264,7 +264,6 @@ def test_writes_after_the_loop_end_as_their_exact_mean(world):
     torch.testing.assert_close(world.run(), [2 * values] * 2)
 
 
-@pytest.mark.filterwarnings("ignore:the script saves")
 def test_a_script_may_put_its_own_weights_back_before_any_optimizers_step(world):
     def script(machine, **settings):
         model = nn.Linear(1, 1)
@@ -357,7 +356,6 @@ def test_an_error_in_the_script_sends_nothing_and_leaves_no_hook(world):
     assert world.machines[0].connection is None
 
 
-@pytest.mark.filterwarnings("ignore:the script saves")
 def test_an_error_within_averaged_restores_the_workers_own_model(world):
     def script(machine, **settings):
         model, optimizer = create()

@@ -16,10 +16,13 @@ from quorate.loops.findings import Findings
 from quorate.programs.rounds.messages import Schedule
 from tests.loops import habits
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:the script .* this worker's own",
-    "ignore:the run's scheduler now counts the epochs",
-)
+pytestmark = pytest.mark.filterwarnings("ignore:the run's scheduler now counts the epochs")
+
+
+@pytest.fixture
+def world(world):
+    world.accepted.add("own model")  # the habits validate after each epoch, whatever the period
+    return world
 
 
 def run_habit(machine, habit, seconds=0.1, period=3, **settings):
@@ -167,7 +170,10 @@ def test_workers_that_validate_in_turns_keep_to_a_schedule_of_epochs(world):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("is_computed", [True, False])
-def test_a_rate_that_is_computed_from_the_runs_step_is_kept(world, recwarn, is_computed):
+def test_a_rate_that_is_computed_from_the_runs_step_is_kept(world, is_computed):
+    if not is_computed:
+        world.accepted.add("different rates")
+
     def script(machine, seconds, **settings):
         model, optimizer = habits.create()
         used = {}
@@ -187,7 +193,6 @@ def test_a_rate_that_is_computed_from_the_runs_step_is_kept(world, recwarn, is_c
         if is_computed:
             assert used == pytest.approx({step: 1 / (1 + step) for step in used})
         assert max(used.values()) <= 1 / 24
-    assert any("learning rate" in str(each.message) for each in recwarn) != is_computed
 
 
 @pytest.mark.integration

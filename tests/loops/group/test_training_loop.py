@@ -146,10 +146,22 @@ def failed_meetings(monkeypatch):
     return attempts
 
 
+def test_a_process_that_saves_an_average_alone_gets_no_warning(failed_meetings):
+    def script(worker):
+        with worker.open(average_every(2), exchange=ROUNDED) as loop:
+            worker.step(2)
+            with loop._save_on_any():
+                return worker.x
+
+    assert run_workers(script, 1) == [2]
+    assert len(failed_meetings) == 1
+
+
 def test_a_process_that_saves_alone_gets_the_common_model_and_one_warning_for_each_kind(monkeypatch, failed_meetings):
     def script(worker):
         with worker.open(average_every(2), exchange=ROUNDED) as loop:
             clock.monotonic = lambda: 10.0 * loop.steps
+            monkeypatch.setattr(type(loop._group.buffers), "are_changing", True, raising=False)
             worker.step()
             worker.backward()
             loop.exchange()  # the script skips this update, after which the workers synchronise

@@ -167,7 +167,7 @@ def test_a_generator_is_read_no_further_than_its_first_item_and_loses_none():
         source = Begun(read.append(each) or each for each in range(rank, 6, 2))
         return compare_data(source, gather), len(read), list(source.resume())
 
-    assert run_together(run) == [(Verdict.SPLIT, 1, [0, 2, 4]), (Verdict.SPLIT, 1, [1, 3, 5])]
+    assert run_together(run) == [(Verdict.OTHER_START, 1, [0, 2, 4]), (Verdict.OTHER_START, 1, [1, 3, 5])]
 
 
 @pytest.mark.slow

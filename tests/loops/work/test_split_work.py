@@ -16,6 +16,7 @@ from quorate.loops.findings import Findings
 from quorate.loops.script.clock import Place
 from quorate.loops.script.facts import ScriptFacts
 from quorate.loops.work.items import Items
+from quorate.loops.work.streams import Begun
 from quorate.loops.work.work import UNSPLIT
 from tests.integrations.launch import in_tiers, require_cases_pass
 from tests.loops import habits
@@ -228,18 +229,26 @@ def test_two_open_loops_are_refused():
         list(quorate.split_work(range(3)))
 
 
-def meet(own, other):
+def meet(own, other, knows_torchrun=False):
     """Return a worker that has compared its loop with that of another one."""
 
     def compare(rank, gather):
         worker = Worker()
         worker.link.gather = gather
-        with worker.open() as work:
+        with worker.open(knows_torchrun=knows_torchrun) as work:
             work.open_passes([own, other][rank])
             worker.are_alike = work.are_alike
         return worker
 
     return run_together(compare)[0]
+
+
+def test_iterators_that_begin_differently_are_taken_for_split_only_in_a_script_with_its_own_group():
+    def begin(knows_torchrun):
+        return meet(Begun(iter(["a", "b"])), Begun(iter(["b", "a"])), knows_torchrun)
+
+    assert "its own part of the data" in begin(True).link.lines[0]
+    assert 'pass `data="same"` or `data="split"`' in str(begin(False))
 
 
 SHARD = DataLoader(range(8), None, sampler=DistributedSampler(range(8), 2, 1, shuffle=False))
