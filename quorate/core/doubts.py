@@ -1,15 +1,14 @@
-"""Reasons for which a prediction may be wrong. Each one stops it, unless the user has accepted it by name."""
+"""Findings that stop a job unless the user has accepted them by name, and those that concern a prediction."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import StrEnum
 
-from quorate.core.accept import read_accepted
-from quorate.core.errors import DataError
+from quorate.core.errors import DataError, RecipeError, suggestion
 
 
 class Doubt(StrEnum):
@@ -40,6 +39,17 @@ class DoubtNote(str):
 
 
 _accepted = ContextVar("accepted", default=frozenset[Doubt]())
+
+
+def read_accepted(accept: object, known: Sequence[str]) -> frozenset[str]:
+    """Return the accepted names, given as a collection or as a single name; raise `RecipeError` for an unknown one."""
+    names = [accept] if isinstance(accept, str) else accept
+    if not isinstance(names, Collection):
+        raise RecipeError(f"`accept` must be a list of names, got {accept!r}", f"accept={json.dumps(known[:1])}")
+    for name in names:
+        if name not in known:
+            raise RecipeError(f"`accept` has the unknown finding {name!r}", suggestion(str(name), known))
+    return frozenset(names)
 
 
 def parse_doubts(names: Iterable[str]) -> frozenset[Doubt]:

@@ -531,7 +531,7 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
             example = _format_setting(key, parameter.default)
             values[key] = convert_value(f"[{kind}] `{key}`", hints.get(key, Any), table[key], example)
         elif parameter.default is inspect.Parameter.empty:
-            raise RecipeError(f"`{label}` needs `{key}`, which is missing in [{kind}]", f"{key} = ... in [{kind}]")
+            raise RecipeError(f"`{label}` needs `{key}`, which is missing in [{kind}]")
         else:
             values[key] = parameter.default
     return values

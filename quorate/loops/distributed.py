@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from quorate.core.accept import read_accepted
+from quorate.core.doubts import read_accepted
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
 from quorate.core.log import print_event

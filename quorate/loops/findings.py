@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, get_args
 
-from quorate.core.accept import read_accepted
+from quorate.core.doubts import read_accepted
 from quorate.core.errors import QuorateError
 
 Finding = Literal[

@@ -62,7 +62,8 @@ def require_same(name, in_group, in_federation):
 @pytest.mark.integration
 def case_habits_have_the_same_results_and_warnings(folder):
     def run(habit, rank, distribute, pause):
-        return habit(habits.Host(partial(distribute, steps=habits.STEPS, **LOCAL | {"period": 20}), pause))
+        settings = LOCAL | {"period": 20, "accept": ["own model"]}  # which the habits validate after each epoch
+        return habit(habits.Host(partial(distribute, steps=habits.STEPS, **settings), pause))
 
     for name, outcomes in observe_both({each.__name__: partial(run, each) for each in habits.ALL}).items():
         assert not outcomes[0].error

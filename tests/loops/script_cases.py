@@ -65,7 +65,7 @@ def case_the_habits_of_scripts_end_as_in_plain_pytorch(folder):
     for habit in habits.ALL:
         plain, expected = habits.run_plainly(habit)
         for settings in ({}, {"program": "local_sgd", "period": 7}, {"program": "streaming_sgd", "fragments": 2}):
-            host = habits.Host(partial(quorate.distributed, steps=habits.STEPS, **settings))
+            host = habits.Host(partial(quorate.distributed, steps=habits.STEPS, accept=["own model"], **settings))
             with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("always")
                 saved = habit(host)

@@ -18,7 +18,7 @@ from torch.distributed import _functional_collectives as funcol
 from torch.nn.parallel import DistributedDataParallel
 
 import quorate
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.exchange.encoding import cpu_kernels
 from quorate.programs.auto_choice import choice
 from tests.integrations.launch import accept_own_models, flatten, run_cases
@@ -375,20 +375,13 @@ def case_weights_that_all_have_loaded_are_the_common_model(folder):
     assert_same(model, loaded)
 
 
-def case_a_program_without_a_common_model_says_so(folder):
+def case_a_program_without_a_copy_has_a_common_model_right_after_an_average(folder):
     join()
     model, optimizer = create()
-    with (
-        warnings.catch_warnings(record=True, action="always", category=QuorateWarning) as caught,
-        quorate.distributed(model, optimizer, "local_sgd", period=3) as loop,
-    ):
+    with quorate.distributed(model, optimizer, "local_sgd", period=3) as loop:
         train(model, optimizer, range(3))
         with warnings.catch_warnings(action="error"), loop.common():
             assert_replicated(model)
-        train(model, optimizer, [3])
-        with loop.common():
-            pass
-    assert any("had no common model" in str(each.message) for each in caught) == (dist.get_rank() == 0)
 
 
 def case_auto_resumes_from_its_common_model(folder):

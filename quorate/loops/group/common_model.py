@@ -107,6 +107,7 @@ class GroupModel:
         """Refuse a script that asks for a common model of a program that has none now."""
         for loop in self._loops:
             if loop.find_common_model() is None and loop.has_own_model():
+                self._script.uses.note_missing_average()  # for a warning, if no step follows
                 self._script.findings.defer(
                     "own model",
                     f"after step {loop.steps}, `{loop.name or 'this program'}` had no common model, so `loop.common()`"

@@ -137,6 +137,10 @@ class OwnModelUses:
         elif SAVES not in self._own and self._has_own_model():
             self._own.add(SAVES)
 
+    def note_missing_average(self) -> None:
+        """Note that the script has asked for a common model, and has got the worker's own."""
+        self._old.add(VALIDATES)
+
     def note_copy(self, module: nn.Module) -> None:
         """Note that the script pickles or copies a module."""
         if any(module is each for each in self._networks):

@@ -592,7 +592,7 @@ def test_equal_first_batches_stop_a_run_whose_clock_would_count_them(has_clock):
 
 
 @pytest.mark.parametrize(("later_steps", "accept"), [(1, []), (1, ["own model"]), (0, [])])
-def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(later_steps, accept):
+def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(recwarn, later_steps, accept):
     def script(worker):
         with worker.open(average_every(4), accept=accept) as loop:
             worker.step()
@@ -606,6 +606,7 @@ def test_a_common_model_that_does_not_exist_stops_only_a_training_that_goes_on(l
             run_workers(script)
         return
     assert run_workers(script) == [2 * (1 + later_steps)] * 2
+    assert any("lacks the final model" in str(each.message) for each in recwarn) == (not accept)
 
 
 def test_the_common_model_covers_all_optimizers_and_their_states_outlast_the_loop():
