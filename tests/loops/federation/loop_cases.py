@@ -184,7 +184,7 @@ def case_a_worker_may_be_two_processes_under_ddp(folder):
 def case_the_habits_of_scripts_end_as_in_plain_pytorch(folder):
     def run_habit(number, habit, **settings):
         own = {"period": 20, "overlap": 0, "codec": "identity", "workers": 2, "steps": habits.STEPS}
-        host = habits.Host(partial(quorate.distributed, program="local_sgd", **own, **settings))
+        host = habits.Host(partial(quorate.distributed, program="local_sgd", accept=["own model"], **own, **settings))
         return habit(host), host.metric, host.rates
 
     for habit in habits.ALL:
