@@ -100,10 +100,12 @@ def find_cluster_problem(rows: Selection, roles: Roles) -> DataError | None:
     owner = rows.owner if rows.unfiltered is None else np.zeros(len(columns[roles.target].values), dtype=np.int64)
     predictors = [columns[name] for name in roles.predictors if columns.has(name)]
     taken = set(map(normalize_name, (roles.target, roles.owner, roles.time, roles.entry, *roles.predictors)))
+    has_group = bool(find_group(rows, roles))  # whose rows are adjacent, too
     for name, column in columns.items():
         if normalize_name(name) in taken:
             continue
-        if not (_CLUSTER.fullmatch(_simplify(name)) or _has_similar_blocks(column, columns[roles.target], owner)):
+        is_named = _CLUSTER.fullmatch(_simplify(name)) is not None
+        if not is_named and (has_group or not _has_similar_blocks(column, columns[roles.target], owner)):
             continue
         # Sites may number their clusters alike, and a predictor may also vary between sites.
         ids = pl.DataFrame({"owner": owner, "id": column.values})

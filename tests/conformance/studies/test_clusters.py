@@ -47,6 +47,7 @@ def test_adjacent_rows_with_similar_outcomes_are_a_cluster_under_any_name(tmp_pa
     rows = draw_trial(3).rename(columns={"clinic": "batch"})
     with pytest.raises(DataError, match='write group = "batch"'):
         fit(tmp_path / "adjacent", rows)
+    fit(tmp_path / "people", rows.rename(columns={"batch": "patient_id"}))  # which become the group by themselves
     unrelated = rows.assign(y=np.random.default_rng(1).normal(size=len(rows)))
     fit(tmp_path / "unrelated", unrelated)
     age = np.random.default_rng(2).integers(20, 80, len(rows))  # of which the predictor is a coarser form
