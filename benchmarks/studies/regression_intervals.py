@@ -6,11 +6,12 @@ asks for one.
 
 The twelve clinics have 50 rows each, and a column `clinic`; only the dose varies within them. By default, such a study
 stops. Its intervals are those with the `group` that the error names, and with `min_cell = 1`, since a clinic then
-counts as one person. They accept a `far value` of the third predictor, of which a site has only a few values.
+counts as one person.
 
 Reading: Each study has three predictors with known coefficients: a number, an arm, and a number without any effect.
 "All" is the share of all their intervals that contain the truth. For a single predictor, chance alone moves the share
 by about 3 points. "Textbook" is the same share for statsmodels' default fit to the pooled rows.
+"Stopped" counts the studies that the checks of the data have stopped needlessly; they have no intervals.
 
 Overdispersed counts are negative binomial, with about four times the variance of Poisson counts. Patients have one to
 six visits, and a column `patient_id`. The binary outcome has a risk of about 40 %.
@@ -114,7 +115,7 @@ def fit_study(table: pd.DataFrame, scenario: Scenario) -> np.ndarray:
             if f'group = "{scenario.group}"' not in str(error):
                 raise
             recipe["task"]["group"] = scenario.group
-            recipe["study"] |= {"min_cell": 1, "accept": ["noise: far value"]}
+            recipe["study"] |= {"min_cell": 1}
             done = quorate.run(recipe, data=folder, out=folder / "grouped")
         found = pd.read_csv(done.folder / "coefficients.csv", index_col="term")
     return np.asarray(found.loc[list(TRUTH), ["lower", "upper"]])
@@ -142,7 +143,13 @@ def main() -> None:
     studies = 2 if is_quick else 200
     for number, (name, scenario) in enumerate(SCENARIOS.items()):
         tables = [scenario.draw(np.random.default_rng([number, seed])) for seed in range(studies)]
-        shares = measure_coverage([fit_study(each, scenario) for each in tables])
+        intervals = []
+        for each in tables:
+            try:
+                intervals.append(fit_study(each, scenario))
+            except DataError as error:
+                print(f"{name}: {error}")
+        shares = measure_coverage(intervals)
         textbook = measure_coverage([fit_textbook(each, scenario) for each in tables])
         place: dict[str, Any] = {"table": f"intervals that contain the truth, in {studies} studies", "row": name}
         figure(name, float(shares.mean()), None if is_quick else 92, unit="%", column="all", **place)
@@ -150,6 +157,7 @@ def main() -> None:
         for term, share in zip(TRUTH, shares, strict=True):
             figure(f"{name}, {term}", float(share), unit="%", column=term, **place)
         figure(f"{name}, textbook", float(textbook.mean()), unit="%", column="textbook", **place)
+        figure(f"{name}, stopped", studies - len(intervals), column="stopped", **place)
 
 
 if __name__ == "__main__":

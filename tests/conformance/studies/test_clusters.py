@@ -54,6 +54,16 @@ def test_adjacent_rows_with_similar_outcomes_are_a_cluster_under_any_name(tmp_pa
     fit(tmp_path / "finer", unrelated.assign(age=age, arm=(age > 50) * 1, y=unrelated.y + age / 10))
 
 
+def test_one_persons_far_value_in_several_rows_is_no_code_for_a_missing_one(tmp_path):
+    rows = draw_trial(3, clinics=120).groupby("clinic").head(6).rename(columns={"clinic": "patient_id"})
+    trait = np.random.default_rng(0).uniform(1, 2, 120).round(2)
+    trait[7] = 4.37
+    fit(tmp_path / "one", rows.assign(dose=trait[rows.patient_id]))
+    trait[:6] = 4.37
+    with pytest.raises(DataError, match="`dose` has a value far from the others"):
+        fit(tmp_path / "six", rows.assign(dose=trait[rows.patient_id]))
+
+
 def test_clinics_stop_nothing_if_predictors_vary_within_them_or_rows_are_declared_independent(tmp_path):
     rows = draw_trial(3)
     fit(tmp_path / "within", rows, "y ~ dose")

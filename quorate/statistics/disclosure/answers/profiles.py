@@ -158,6 +158,10 @@ class Profiler:
 
     def has_sentinel(self, values: Floats, people: Integers, is_time: bool) -> bool:
         """Return whether one of the values (n,) probably stands for "not measured", as 0 or 999 may."""
+        # One person's value is no heap, in however many rows it stands. Rows without an id are kept.
+        owners = np.where(people < 0, -1 - np.arange(len(people)), people)
+        rows = np.unique(np.column_stack([owners, values]), axis=0, return_index=True)[1]
+        values, people = values[rows], people[rows]
         if not self._has_rules:
             return bool(find_missing_codes(values, is_time))
         return any(
