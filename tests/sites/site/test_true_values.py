@@ -265,9 +265,11 @@ def test_the_metrics_of_the_only_site_that_has_approved_stay_masked(tmp_path, ro
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", [{"formula": "died ~ age + rare"}, {"target": "died", "predictors": ["age", "rare"]}])
-def test_model_that_loses_a_named_predictor_says_so(tmp_path, rows, task):
+def test_model_that_loses_a_named_predictor_needs_consent_and_says_so(tmp_path, rows, task):
     federation = connect(tmp_path, rows.assign(rare=(np.arange(ROWS) < 3).astype(int)))
-    regression = federation.run(format_recipe(task, {"name": "regression"})).study.regression
+    recipe = format_recipe(task, {"name": "regression"})
+    assert 'accept = ["rare: left out"]' in federation.run(recipe).why
+    regression = federation.run(f'{recipe}\n[study]\naccept = ["rare: left out"]\n').study.regression
     _, age, rare = regression.coefficients
     assert age.estimate == pytest.approx(smf.logit("died ~ age", rows).fit(disp=False).params["age"], rel=1e-5)
     assert (rare.estimate, rare.note) == (None, "left out to protect a few people")
