@@ -98,9 +98,10 @@ def test_a_study_finds_each_kind_of_fault_without_a_sites_figures(tmp_path):
     own["frequencies"] = 1 - own["frequencies"]
     own["sick"] = own["sick"].mask(own.index % 7 == 0)
     columns = [*numbers, "codes", "frequencies"]
-    faults = ["larger: scale", "smaller: scale", "sentinel: far value", "constant: left out"]
+    faults = ["larger: scale", "smaller: scale", "sentinel: far value"]
     faults += [f"{name}: {name}" for name in ("range", "constant", "selective", "codes", "frequencies")]
-    recipe = make_study("sick ~ " + " + ".join(columns), study={"describe": False, "accept": faults})
+    study = {"describe": False, "accept": [*faults, "constant: left out"]}
+    recipe = make_study("sick ~ " + " + ".join(columns), study=study)
     outcome = run(tmp_path, recipe, [each.to_csv(index=False) for each in tables])
     assert f"accepts these findings of the checks as real: {list_names(sorted(faults))}." in " ".join(
         outcome.study.notes
