@@ -31,14 +31,14 @@ class IdleParameters:
         self._checksums: dict[str, int] = {}
         self._changed: set[str] = set()  # after the last step
 
-    def note_update(self) -> None:
+    def note_gradients(self) -> None:
         """Forget the parameters that have a gradient."""
-        self._steps += 1
         before = self._get_trained() if self._idle is None else self._idle
         self._idle = {name: each for name, each in before.items() if each.grad is None and each.requires_grad}
 
     def remember(self) -> None:
         """Note the values at the end of a step, at doubling intervals, and again after any change."""
+        self._steps += 1
         if self._idle and (self._steps >= self._due or self._changed):
             self._due = 2 * self._steps
             self._checksums = self._compute_checksums()
