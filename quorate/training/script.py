@@ -88,6 +88,8 @@ class Data:
     """Whether that takes the place of an exchange of gradients; `samples` and the program set it."""
     are_data_alike: bool = False
     """Whether that exchange has found that local steps would do."""
+    refuse_difference: Callable[[str, str], None] = lambda problem, remedy: None
+    """Stops the script at its next step, unless it has accepted local steps on different data."""
 
 
 @dataclass
@@ -164,9 +166,6 @@ class Script(Protocol):
 
     def average_optimizer(self, node: Node) -> Awaitable[None]:
         """Give all workers the same state of the optimizer."""
-
-    def refuse_different_data(self, problem: str, remedy: str) -> None:
-        """Stop the script at its next step, unless it has accepted local steps on different data."""
 
     def report(self, text: str) -> None:
         """Print a note on the program's strategy."""

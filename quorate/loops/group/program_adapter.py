@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -200,7 +201,6 @@ class LoopTraining:
         """Takes the exchange, its state and the step's context before the gradient that they will exchange."""
         self.average: Average | None = None
         """The program's own way to give all workers the same parameters before its next gradient, if it has one."""
-        self._findings = findings
         self.rates = SharedRates(optimizer, findings)
         """The workers' learning rates, which a program may compare within its own messages."""
         self.factors = Factors()
@@ -217,7 +217,7 @@ class LoopTraining:
         """What the loop knows of its run, for the program's status lines."""
         self.stream = Stream()
         self.laggards = Laggards()
-        self.data = Data()
+        self.data = Data(refuse_difference=partial(findings.defer, "different data", has_done_harm=True))
         self.nodes = Nodes()
         self.max_gain: float | None = None
         self.is_reporting = True
@@ -294,10 +294,6 @@ class LoopTraining:
         """Give all workers the same state of their optimizers, so that equal gradients mean equal steps."""
         processes = node.process if self.nodes.processes else node  # type: ignore[attr-defined]
         self.optimizers.equalize(Replicas(processes, self._initial.device))
-
-    def refuse_different_data(self, problem: str, remedy: str) -> None:
-        """Stop the script at its next step, unless it has accepted local steps on different data."""
-        self._findings.defer("different data", problem, remedy, has_done_harm=True)
 
     def report(self, text: str) -> None:
         """Print the program's note on its chosen training strategy to standard error."""

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError
 from quorate.core.torch_internals import count_writes, sum_magnitudes_of_each
+from quorate.loops.script.idle_parameters import IdleParameters
 from quorate.loops.script.sharding import get_local, is_sharded
 
 _STEPS_BETWEEN_READS = 64  # of a result on a GPU, for which the host must wait
@@ -43,6 +44,7 @@ class Writes:
 
     def __init__(self, get_trained: Callable[[], Mapping[str, Tensor]]) -> None:
         self._get_trained = get_trained
+        self.idle = IdleParameters(get_trained)
         self._stretch = 1.0
         self._steps = 0
         self.written: set[str] = set()

@@ -89,7 +89,7 @@ class Step:
         self._describe_gain()
         factors = self._choose_factors(number, proposal)
         self._check_writes()
-        script.idle[number].note_gradients()  # which the optimizer may clear
+        script.writes[number].idle.note_gradients()  # which the optimizer may clear
         script.clock.set_gain(number, factors.gain)
         step_hooks = self._hooks[number]
         with boost.apply(factors.follow_clock(script.clock), step_hooks.has_later_hooks, step_hooks.is_compiled):
@@ -99,7 +99,7 @@ class Step:
         self.gradients.reads[number].is_exchanged = False
         script.note_update()
         script.writes[number].note_update(factors.stretch)
-        script.idle[number].note_gradients()  # those of a closure
+        script.writes[number].idle.note_gradients()  # those of a closure
         transport.after_update(number)
         if self._ends.add(number):
             script.clock.count_step()
@@ -108,7 +108,7 @@ class Step:
             for each in script.writes:
                 each.remember()
             if script.clock.is_used and script.may_differ:
-                script.idle[number].remember()
+                script.writes[number].idle.remember()
         script.is_in_iteration = is_in_iteration
         script.mark_weights()
 

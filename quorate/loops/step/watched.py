@@ -36,7 +36,6 @@ from quorate.loops.script.wrappers import (
 from quorate.loops.script.writes import Writes
 from quorate.loops.step.added_momentum import drop_waiting_steps
 from quorate.loops.step.gradients import Gradients
-from quorate.loops.step.idle_parameters import IdleParameters
 from quorate.loops.step.repeated_steps import RepeatedSteps
 from quorate.loops.step.transport import Transport
 from quorate.loops.step.unoptimized import UnoptimizedParameters
@@ -88,7 +87,6 @@ class WatchedScript:
         self.between_passes = BetweenPasses()
         self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
         self.writes = [Writes(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
-        self.idle = [IdleParameters(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
         self.clock = Clock()
         self.uses = OwnModelUses(
             self.has_own_model,
@@ -322,7 +320,7 @@ class WatchedScript:
     def check_writes(self, optimizer: int, is_last: bool = False) -> None:
         """Check the writes since an optimizer's last step; `is_last`: an average follows, and no update."""
         self.uses.forget_swapped_weights()
-        self.idle[optimizer].require_unchanged()
+        self.writes[optimizer].idle.require_unchanged()
         if self.loads.has_any(optimizer):
             self.writes[optimizer].forget()
         self.writes[optimizer].compare(self._transport.extrapolates and not is_last, is_last)

@@ -102,7 +102,7 @@ class Chooser(Policy):
         limits = replace(limits, boost=before.limits.boost)
         choice = await self._choose(before, drift, taken, limits, must_measure=self.node.is_check_due)
         if script is not None and limits.skew and not choice.way.is_synchronous:
-            script.refuse_different_data(*describe_lasting_skew(limits.skew))
+            script.data.refuse_difference(*describe_lasting_skew(limits.skew))
         return choice
 
     async def _share_gradients(self, script: Script, before: Choice) -> Choice:

@@ -130,9 +130,6 @@ class SimulatedScript:
         """Keep the function with which the run ends, if this is its last step."""
         self.average = average
 
-    def refuse_different_data(self, problem: str, remedy: str) -> None:
-        """Go on, since a simulation is there to show what they cost."""
-
     def report(self, text: str) -> None:
         """Print nothing, since a run shows the choices of its program itself."""
 

@@ -35,7 +35,7 @@ _FAULTS = {
     "frequencies": "The codes of `{column}` have each other's frequencies {where}. " + _SWAP,
     "direction": (
         "`{column}` goes with the outcome in the opposite direction {where} than elsewhere, as if its codes or those of"
-        " the outcome were swapped. If so, map them with {values} below {section}, or below the outcome's section."
+        " the outcome were swapped. " + _SWAP + " The outcome has a section of its own."
     ),
     "reversed": "The model of all sites predicts `{column}` worse than chance {where}. " + _SWAP,
     "constant": "`{column}` has nearly a single value {where}, but varies elsewhere. Check how it was exported.",

@@ -8,6 +8,7 @@ from quorate.core.prng import Rand
 from quorate.engines.processes.coroutines import completed_work
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.named_buckets import bucket_layout
+from quorate.loops.findings import Findings
 from quorate.loops.group.program_adapter import LoopTraining
 from quorate.programs.auto_choice.handover import HandoverNode
 from quorate.programs.auto_choice.ways import Way
@@ -65,7 +66,7 @@ class Script(LoopTraining):
     program_seconds = 0.0
 
     def __init__(self, optimizer=torch.optim.Adam, entries=ENTRIES, has_clock=False, **attributes):
-        super().__init__(optimizer([torch.zeros(1)]), None, Rand(0))
+        super().__init__(optimizer([torch.zeros(1)]), None, Rand(0), Findings())
         weight = torch.zeros(128, entries // 128)
         self.begin(bucket_layout([("weight", weight.shape)], weight.dtype), weight.flatten())
         self.lines = []

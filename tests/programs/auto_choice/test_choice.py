@@ -249,6 +249,18 @@ def test_a_clock_on_different_data_does_not_share_gradients_that_one_worker_has_
     assert "too little free memory" in script.lines[1]
 
 
+@pytest.mark.parametrize(("period", "stops"), [(1, False), (4, True)])
+def test_local_steps_that_go_on_with_different_data_stop_the_script(period, stops):
+    script = Script()
+    refusals = []
+    script.data.refuse_difference = lambda problem, remedy: refusals.append(problem)
+    chooser = make_policy(Chooser, script)
+    chooser._measure_drift = Answers((Drift(0.5), 1.0, SKEWED))
+    chooser._choose = Answers(Choice(Way(period=period), SKEWED))
+    drive(chooser.check(Choice(replace(STREAM, until=100), FREE, TIMED)))
+    assert any("can't share their gradients" in each for each in refusals) == stops
+
+
 def test_gpus_learn_only_from_a_planned_stream_and_with_its_codec():
     def learn_delay(way, link, computing):
         learned.append((link.is_coarse, link.coding, computing))

@@ -108,8 +108,8 @@ def test_metrics_with_a_site_of_0_6_are_labelled_as_those_of_grouped_rows(monkey
     monkeypatch.setattr(metric_reports, "needs_approval", lambda limits: False)
     encode = metric_reports._encode_limits
 
-    def encode_without_flag(limits, is_seen=False):
-        return encode(limits, is_seen) - [0, 0.5 * (not limits._has_true_values)]
+    def encode_without_flag(limits, *flags):
+        return encode(limits, *flags) - [0, 0.5 * (not limits._has_true_values)]
 
     monkeypatch.setattr(metric_reports, "_encode_limits", encode_without_flag)
     found = validate([draw_site(np.random.default_rng(0), outcome)] * 3, outcome, [True, False, True])
