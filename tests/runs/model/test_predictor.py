@@ -136,7 +136,7 @@ def test_a_request_names_no_file_of_the_server(run):
 
 
 def test_private_prediction_names_an_outlier(run, tmp_path, monkeypatch, capsys):
-    (tmp_path / "new.csv").write_text("age,dose,ward\n50,500,east\n60,99999999,west\n")
+    (tmp_path / "new.csv").write_text("age,dose,ward\n50,500,east\n60,87654321,west\n")
     message = refusal(monkeypatch, capsys, "predict", run.folder, tmp_path / "new.csv", "--private")
     assert "`dose` in data row 2" in message
 
